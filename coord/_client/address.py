@@ -45,8 +45,11 @@ class Endpoint(NamedTuple):
     def url(self) -> str:
         """The URL of this endpoint."""
         if self.address.startswith("unix:"):
-            return f"{'unixs' if self.secure else 'unix'}://{quote(self.address.removeprefix('unix:'))}"
-        return f"{'https' if self.secure else 'http'}://{self.address}"
+            scheme = "unixs" if self.secure else "unix"
+            return f"{scheme}://{quote(self.address.removeprefix('unix:'))}"
+
+        scheme = "https" if self.secure else "http"
+        return f"{scheme}://{self.address}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,27 +73,36 @@ def parse(url: str) -> Target:
     for piece in (part.strip() for part in url.split(",")):
         if not piece:
             raise UsageError(f"empty endpoint in {_safe(url)!r}")
+
         scheme, rest = _split_scheme(piece, scheme)
         if scheme.startswith("unix"):
             endpoints.append(Endpoint(_unix(rest), SCHEME_USES_TLS[scheme]))
             continue
+
         user, rest = _split_user(rest)
         if user:
             users.add(user)
         endpoints.append(Endpoint(_host_port(rest), SCHEME_USES_TLS[scheme]))
+
     if len(users) > 1:
         raise UsageError("the endpoints specify different users")
-    name, password = users.pop() if users else (None, None)
-    return Target(tuple(dict.fromkeys(endpoints)), name, password)
+    unique_endpoints = tuple(dict.fromkeys(endpoints))
+    if not users:
+        return Target(unique_endpoints)
+    name, password = users.pop()
+    return Target(unique_endpoints, user=name, password=password)
 
 
 def _split_scheme(piece: str, inherited: str) -> tuple[str, str]:
     """Split off the scheme. An endpoint without one inherits the previous scheme, as in ``etcd://a,b``."""
-    scheme, found, rest = piece.partition("://")
-    if not found:
+    scheme, separator, rest = piece.partition("://")
+    if not separator:
         if piece.startswith("unix:"):
-            return "unix", piece[len("unix:") :]
-        return ("" if inherited.startswith("unix") else inherited), piece
+            return "unix", piece.removeprefix("unix:")
+        if inherited.startswith("unix"):
+            return "", piece  # a host after a socket
+        return inherited, piece
+
     scheme = scheme.lower()
     if scheme not in SCHEME_USES_TLS or not scheme:
         raise UsageError(
@@ -100,6 +112,7 @@ def _split_scheme(piece: str, inherited: str) -> tuple[str, str]:
 
 
 def _unix(rest: str) -> str:
+    """Return the address ``unix:path`` for what follows the scheme."""
     path = unquote(rest)
     if not path:
         raise UsageError("a unix:// address needs the path of a socket")
@@ -109,28 +122,36 @@ def _unix(rest: str) -> str:
 
 
 def _split_user(rest: str) -> tuple[tuple[str, str | None] | None, str]:
-    before, found, host = rest.rpartition("@")
-    if not found:
+    """Split off ``user:password@``. Return the name and password, or None if there is no user, and the rest."""
+    credentials, separator, host = rest.rpartition("@")
+    if not separator:
         return None, rest
-    name, with_password, password = before.partition(":")
+
+    name, colon, quoted_password = credentials.partition(":")
     if not name:
         raise UsageError("the user name before '@' is empty")
-    return (unquote(name), unquote(password) if with_password else None), host
+    password = unquote(quoted_password) if colon else None
+    return (unquote(name), password), host
 
 
 def _host_port(rest: str) -> str:
+    """Return the address ``host:port``, with the default port if there is none, and an IPv6 host in brackets."""
     rest = rest.rstrip("/")
     if any(mark in rest for mark in "/?#"):
         raise UsageError(f"an endpoint must not have a path or query: {rest!r}")
+
     if rest.startswith("["):
-        host, closed, after = rest.partition("]")
-        if not closed or (after and not after.startswith(":")):
+        host, bracket, after = rest.partition("]")
+        if not bracket or (after and not after.startswith(":")):
             raise UsageError(f"invalid IPv6 address {rest!r}")
-        host, port = host + closed, after[1:]
-    elif rest.count(":") > 1:
-        host, port = f"[{rest}]", ""
+        host += bracket
+        port = after.removeprefix(":")
+    elif rest.count(":") > 1:  # an IPv6 address without brackets
+        host = f"[{rest}]"
+        port = ""
     else:
         host, _, port = rest.partition(":")
+
     if not host or host == "[]":
         raise UsageError("an endpoint needs a host")
     if not port:

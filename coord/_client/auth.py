@@ -25,7 +25,7 @@ def _status(response: Any) -> AuthStatus:
 
 
 def _permissions(response: Any) -> tuple[Permission, ...]:
-    return tuple(Permission(Access(each.permType), each.key, each.range_end) for each in response.perm)
+    return tuple(Permission(Access(perm.permType), perm.key, perm.range_end) for perm in response.perm)
 
 
 class AsyncAuth(Checked):
@@ -66,9 +66,8 @@ class AsyncAuth(Checked):
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
-        await self._caller.run(
-            change(methods.USER_ADD, no_result, name=name, password=password, options=options), timeout
-        )
+        call = change(methods.USER_ADD, no_result, name=name, password=password, options=options)
+        await self._caller.run(call, timeout)
 
     async def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -188,6 +187,5 @@ class AsyncAuth(Checked):
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        await self._caller.run(
-            change(methods.ROLE_REVOKE_PERMISSION, no_result, role=role, key=start, range_end=end), timeout
-        )
+        call = change(methods.ROLE_REVOKE_PERMISSION, no_result, role=role, key=start, range_end=end)
+        await self._caller.run(call, timeout)

@@ -113,7 +113,8 @@ def delete_each(keys: Sequence[bytes], namespace: bytes = b"", conditions: tuple
     if len(keys) == 1 and not conditions:
         request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
         return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True, repeatable=True)
-    request = convert.request(Txn(conditions, tuple(map(Delete, keys))), namespace)
+
+    request = convert.request(Txn(compares=conditions, then=tuple(map(Delete, keys))), namespace)
     return Call(methods.KV_TXN, request, _deleted_together, write=True, linearizable=True, repeatable=True)
 
 
@@ -123,9 +124,11 @@ def txn(op: Txn | Join, namespace: bytes = b"", *, repeatable: bool = False) -> 
         joined = partial(convert.joined, namespace=namespace) if namespace else convert.joined
         request = convert.join_request(op, namespace)
         return Call(methods.KV_TXN, request, joined, write=True, linearizable=True, repeatable=repeatable)
+
     writes = op.writes
     # If all reads are serializable, or there are none, the member responds from its local state.
-    linearizable = writes or any(not (isinstance(each, Get) and each.serializable) for each in op.then + op.otherwise)
+    linearizable = writes or not all(isinstance(step, Get) and step.serializable for step in op.then + op.otherwise)
+
     read = partial(convert.txn_result, namespace=namespace)
     request = convert.request(op, namespace)
     return Call(
@@ -190,10 +193,11 @@ def alarms() -> Call[tuple[Alarm, ...]]:
 
 
 def _deleted_together(response: Any) -> int:
-    return sum(each.response_delete_range.deleted for each in response.responses)
+    return sum(result.response_delete_range.deleted for result in response.responses)
 
 
 def _renewed(lease: int, response: Any) -> LeaseGrant:
+    """Read the response to a renewal. The server reports a missing lease with a TTL of 0, not with an error."""
     if response.TTL <= 0:
         raise LeaseNotFound(
             f"lease {lease:x} does not exist", code=LEASE_NOT_FOUND.code, text=LEASE_NOT_FOUND.text, lease=lease

@@ -16,13 +16,19 @@ _VERSION_TAG: Final = 0xA0
 _UTC_TIME_TAG: Final = 0x17  # a time with a two-digit year
 _VALIDITY: Final = 3  # after the serial number, signature algorithm and issuer (RFC 5280, section 4.1)
 _SUBJECT: Final = 4
+_LONG_LENGTH: Final = 0x80  # if this bit of a length is set, the other bits count the bytes of the real length
 
 
 def common_name(pem: bytes) -> str:
     """Return the common name of the first certificate, or an empty string. As in etcd, the last of several counts."""
     try:
-        attributes = [_elements(each) for _, group in _elements(_fields(pem)[_SUBJECT]) for _, each in _elements(group)]
-        return [value for (_, kind), (_, value) in attributes if kind == _COMMON_NAME][-1].decode()
+        names = []
+        for _, group in _elements(_fields(pem)[_SUBJECT]):
+            for _, attribute in _elements(group):
+                (_, kind), (_, value) = _elements(attribute)
+                if kind == _COMMON_NAME:
+                    names.append(value)
+        return names[-1].decode()
     except (IndexError, ValueError):
         return ""
 
@@ -30,25 +36,33 @@ def common_name(pem: bytes) -> str:
 def expiry(pem: bytes) -> datetime | None:
     """Return when the first certificate expires, or None if it cannot be parsed."""
     try:
-        tag, text = _elements(_fields(pem)[_VALIDITY])[1]
-        return datetime.strptime(text.decode(), "%y%m%d%H%M%S%z" if tag == _UTC_TIME_TAG else "%Y%m%d%H%M%S%z")
+        validity = _elements(_fields(pem)[_VALIDITY])  # "not before" and "not after"
+        tag, text = validity[1]
+        year = "%y" if tag == _UTC_TIME_TAG else "%Y"
+        return datetime.strptime(text.decode(), f"{year}%m%d%H%M%S%z")
     except (IndexError, ValueError):
         return None
 
 
 def _fields(pem: bytes) -> list[bytes]:
-    certificate = _elements(base64.b64decode(_CERTIFICATE.findall(pem)[0]))[0][1]
-    return [content for tag, content in _elements(_elements(certificate)[0][1]) if tag != _VERSION_TAG]
+    """Return the signed fields of the first certificate, without the optional version."""
+    der = base64.b64decode(_CERTIFICATE.findall(pem)[0])
+    _, certificate = _elements(der)[0]
+    _, signed_part = _elements(certificate)[0]
+    return [content for tag, content in _elements(signed_part) if tag != _VERSION_TAG]
 
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Split DER data into the tags and contents of its top-level elements."""
-    found: list[tuple[int, bytes]] = []
+    elements: list[tuple[int, bytes]] = []
     while der:
-        tag, length, start = der[0], der[1], 2
-        if length & 0x80:
-            start += length & 0x7F
+        tag = der[0]
+        length = der[1]
+        start = 2
+        if length & _LONG_LENGTH:
+            start += length - _LONG_LENGTH
             length = int.from_bytes(der[2:start])
-        found.append((tag, der[start : start + length]))
+
+        elements.append((tag, der[start : start + length]))
         der = der[start + length :]
-    return found
+    return elements

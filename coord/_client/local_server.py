@@ -43,6 +43,7 @@ START_TIMEOUT = 60.0
 """How long to wait for a new server to accept connections."""
 
 _POLL_SECONDS = 0.02
+_EXCERPT_BYTES = 2000
 
 _ELSEWHERE = "set COORD_ENDPOINTS to your cluster, or COORD_LOCAL_DIR to a directory that this user may write to"
 
@@ -74,7 +75,9 @@ def default_directory() -> Path:
     """
     chosen = os.environ.get("COORD_LOCAL_DIR")
     try:
-        return Path(chosen).expanduser().absolute() if chosen else files.state_directory("coord")
+        if chosen:
+            return Path(chosen).expanduser().absolute()
+        return files.state_directory("coord")
     except RuntimeError as error:  # HOME is not set, and the user ID has no account
         raise NotConfigured(f"the local server needs a home directory, and this user has none; {_ELSEWHERE}") from error
 
@@ -99,6 +102,8 @@ def check_allowed(*, by_default: bool = True) -> None:
             f"no endpoint is configured, and COORD_LOCAL must be 1, 0, true or false, not {allowed!r}; or set "
             "COORD_ENDPOINTS"
         )
+
+    # COORD_LOCAL is not set.
     if not by_default:
         raise NotConfigured(
             "no endpoint is configured; set COORD_ENDPOINTS or --endpoints to your server (for example "
@@ -108,6 +113,7 @@ def check_allowed(*, by_default: bool = True) -> None:
         raise NotConfigured(
             "COORD_ENDPOINTS is set but empty; set it to your cluster, or unset it to use the local server"
         )
+
     container = _container()
     if container:
         raise NotConfigured(
@@ -123,7 +129,9 @@ def _container() -> str:
     if os.path.exists("/.dockerenv") or os.path.exists("/run/.containerenv"):
         return "a container"
     # Set by systemd-nspawn and podman, in lower case.
-    return "a container" if os.environ.get("container") else ""  # noqa: SIM112  # the variable's real name
+    if os.environ.get("container"):  # noqa: SIM112  # the variable's real name
+        return "a container"
+    return ""
 
 
 _warned = False
@@ -145,7 +153,11 @@ class LocalServer:
     """Starts, stops and inspects the local server. Holds no resources."""
 
     def __init__(self, directory: Path | str | None = None) -> None:
-        self.directory = Path(directory).expanduser().absolute() if directory else default_directory()
+        if directory:
+            self.directory = Path(directory).expanduser().absolute()
+        else:
+            self.directory = default_directory()
+
         self.socket_path = self.directory / "server.sock"
         if len(os.fsencode(self.socket_path)) > local_sockets.PATH_MAX:
             raise LocalServerError(
@@ -169,6 +181,7 @@ class LocalServer:
         """
         deadline = time.monotonic() + timeout
         timeout_error = LocalServerError if timeout >= START_TIMEOUT else CallTimeout
+
         try:
             if self._connects():
                 return
@@ -185,11 +198,11 @@ class LocalServer:
         """Return the state of the server without starting it."""
         info = self._server_info()
         return LocalStatus(
-            self.directory,
-            self._connects(),
-            int(info.get("pid", 0)),
-            str(info.get("version", "")),
-            float(info.get("started", 0.0)),
+            directory=self.directory,
+            running=self._connects(),
+            pid=int(info.get("pid", 0)),
+            version=str(info.get("version", "")),
+            started=float(info.get("started", 0.0)),
         )
 
     def stop(self, timeout: float = 10.0) -> bool:
@@ -204,10 +217,13 @@ class LocalServer:
         """
         if not self.directory.exists():
             return False
+
         deadline = time.monotonic() + timeout
         with self._start_lock(deadline):
             if not self._data_locked():
                 return False
+
+            # Ask the socket first. A PID of 0 or 1 cannot be the server's.
             pid = self._listener() or 0
             if pid <= 1:
                 self._check_host()  # the PID in server.json is only valid on the server's host
@@ -216,6 +232,7 @@ class LocalServer:
                 raise LocalServerError(
                     f"the local server is running, but its process ID is not in {self.directory}/server.json"
                 )
+
             processes.terminate(pid)
             while self._data_locked():
                 if time.monotonic() > deadline:
@@ -237,13 +254,16 @@ class LocalServer:
             except (FileNotFoundError, NotADirectoryError, ConnectionError):
                 return None
             except OSError as error:
-                advice = f"; {_ELSEWHERE}" if isinstance(error, PermissionError) else ""
+                advice = ""
+                if isinstance(error, PermissionError):
+                    advice = f"; {_ELSEWHERE}"
                 raise LocalServerError(
                     f"cannot reach the local server at {self.socket_path}: {error}{advice}"
                 ) from error
             return peer_pid(probe)
 
     def _prepare(self) -> None:
+        """Create the directory if it is missing, and check it."""
         try:
             files.make_private_directory(self.directory)
         except OSError as error:
@@ -270,12 +290,14 @@ class LocalServer:
 
     @contextlib.contextmanager
     def _start_lock(self, deadline: float, timeout_error: type[CoordError] = LocalServerError) -> Iterator[None]:
+        """Hold start.lock during the block. Raise `timeout_error` if it is not free by `deadline`."""
         while (lock := files.try_lock(self.directory / "start.lock")) is None:
             if time.monotonic() > deadline:
                 raise timeout_error(
                     f"another process is still starting the local server ({self.directory}/start.lock is locked)"
                 )
             time.sleep(_POLL_SECONDS)
+
         try:
             yield
         finally:
@@ -291,17 +313,23 @@ class LocalServer:
         not kill it, or a series of such calls would keep killing each other's servers.
         """
         log = self.directory / "server.log"
-        excerpt = partial(_log_excerpt, log, log.stat().st_size if log.exists() else 0)
-        child = earlier = _children.get(self.directory)
+        log_offset = log.stat().st_size if log.exists() else 0
+        excerpt = partial(_log_excerpt, log, log_offset)
+
+        earlier = _children.get(self.directory)
+        child = earlier
         while not self._connects():
             if child is not None and child.poll() is not None:
                 if child is not earlier and not self._data_locked():
                     raise LocalServerError(f"the local server exited with status {child.returncode}{excerpt()}")
                 child = None  # an earlier server has stopped, or another process started one concurrently
-            if child is None and self._data_locked():
-                self._check_host()
-            elif child is None:
-                child = self._spawn(log)
+
+            if child is None:
+                if self._data_locked():
+                    self._check_host()  # another server has the data; it is worth waiting for only on this host
+                else:
+                    child = self._spawn(log)
+
             if time.monotonic() > deadline:
                 if child is not None and timeout_error is LocalServerError:
                     child.kill()
@@ -315,7 +343,8 @@ class LocalServer:
         Hosts may share a home directory, and with it the server's directory, but the socket only works on the host
         running the server.
         """
-        here, there = socket.gethostname(), self._server_info().get("host", "")
+        here = socket.gethostname()
+        there = self._server_info().get("host", "")
         if there and there != here:
             raise LocalServerError(
                 f"the local server in {self.directory} runs on {there}, and this is {here}; set COORD_ENDPOINTS to a "
@@ -323,16 +352,19 @@ class LocalServer:
             )
 
     def _spawn(self, log: Path) -> subprocess.Popen[bytes]:
+        """Start a server process that appends its output to `log`."""
         if getattr(sys, "frozen", False) or "__compiled__" in globals():  # PyInstaller and cx_Freeze; Nuitka
             raise LocalServerError(
                 "a frozen program cannot start the local server, because sys.executable is not a Python interpreter; "
                 "set COORD_ENDPOINTS, or use coord.configure('embedded://PATH') if it has only one process"
             )
+
         # The server must not notify systemd on behalf of this process.
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "NOTIFY_SOCKET"))
         }
         environment["PYTHONPATH"] = os.pathsep.join(_python_path())
+
         with open(log, "ab") as sink:
             command = [sys.executable, "-m", "coord.server.run.local", str(self.directory)]
             child = processes.start_daemon(command, sink, environment)
@@ -340,11 +372,12 @@ class LocalServer:
         return child
 
     def _server_info(self) -> dict[str, Any]:
+        """Return the content of server.json, or nothing if it is missing or malformed."""
         try:
-            found = json.loads((self.directory / "server.json").read_text())
+            info = json.loads((self.directory / "server.json").read_text())
         except (OSError, ValueError):
             return {}
-        return found if isinstance(found, dict) else {}
+        return info if isinstance(info, dict) else {}
 
 
 _children: dict[Path, subprocess.Popen[bytes]] = {}
@@ -366,7 +399,11 @@ def _python_path() -> list[str]:
 def _log_excerpt(path: Path, offset: int) -> str:
     """Return the log's tail for an error message, skipping output before `offset`, such as old tracebacks."""
     try:
-        new = path.read_bytes()[offset:][-2000:].decode("utf-8", "replace")
+        output = path.read_bytes()[offset:]
     except OSError as error:
         return f"; its log {path} cannot be read: {error}"
-    return f"; the end of its log {path}:\n{new}" if new else f"; its log is {path}"
+
+    if not output:
+        return f"; its log is {path}"
+    tail = output[-_EXCERPT_BYTES:].decode("utf-8", "replace")
+    return f"; the end of its log {path}:\n{tail}"

@@ -61,14 +61,15 @@ class AsyncMaintenance(Checked):
         Raises:
             RequestError, ClosedError: If the request fails.
         """
-        left = self._caller.shared_timeout(timeout)
-        found = await self._caller.run(calls.alarms(), left())
-        for alarm in found:
+        time_left = self._caller.shared_timeout(timeout)
+        alarms = await self._caller.run(calls.alarms(), time_left())
+
+        for alarm in alarms:
             call = calls.query(
                 methods.ALARM, convert.alarms, action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.kind
             )
-            await self._caller.run(call, left())
-        return found
+            await self._caller.run(call, time_left())
+        return alarms
 
     async def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
         """Defragment one member's database to shrink its file. The member is unavailable while this runs.
@@ -76,9 +77,8 @@ class AsyncMaintenance(Checked):
         Raises:
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
-        await self._caller.run(
-            calls.change(methods.DEFRAGMENT, calls.no_result), timeout, endpoint=self._caller.endpoint(endpoint)
-        )
+        call = calls.change(methods.DEFRAGMENT, calls.no_result)
+        await self._caller.run(call, timeout, endpoint=self._caller.endpoint(endpoint))
 
     async def hash_kv(
         self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT
@@ -99,11 +99,11 @@ class AsyncMaintenance(Checked):
             RequestRefused: If the target is not a voting member of the cluster.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError: If the request fails.
         """
-        left = self._caller.shared_timeout(timeout)
-        leader = await self._caller.leader(left())
-        await self._caller.run(
-            calls.change(methods.MOVE_LEADER, calls.no_result, targetID=member_id), left(), endpoint=leader
-        )
+        time_left = self._caller.shared_timeout(timeout)
+        leader = await self._caller.leader(time_left())
+
+        call = calls.change(methods.MOVE_LEADER, calls.no_result, targetID=member_id)
+        await self._caller.run(call, time_left(), endpoint=leader)
 
     async def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
@@ -167,12 +167,14 @@ class AsyncMaintenance(Checked):
             RequestRefused, ClosedError: If the request fails.
             OSError: If the file cannot be written.
         """
-        left = self._caller.shared_timeout(timeout)
+        time_left = self._caller.shared_timeout(timeout)
         if not stale:
-            endpoint = await self._current_member(endpoint, DEFAULT if timeout is None else left())
+            quorum_timeout = DEFAULT if timeout is None else time_left()
+            endpoint = await self._current_member(endpoint, quorum_timeout)
+
         file = await async_in_thread(_PartialFile, path)
         try:
-            async for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, left()):
+            async for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, time_left()):
                 await async_in_thread(file.write, chunk.blob)
             await async_in_thread(file.finish)
         finally:
@@ -181,9 +183,11 @@ class AsyncMaintenance(Checked):
 
     async def _current_member(self, endpoint: str | None, timeout: Timeout) -> str:
         """Return the URL of a member that has applied all acknowledged writes."""
-        left, barrier = self._caller.shared_timeout(timeout), calls.fetch(Get(b"\0"))
+        time_left = self._caller.shared_timeout(timeout)
+        barrier = calls.fetch(Get(b"\0"))  # a member catches up before it responds to a linearizable read
         if endpoint is None:
-            await self._caller.run(barrier, left())  # fails over to a member with a quorum
+            await self._caller.run(barrier, time_left())  # fails over to a member with a quorum
+
         chosen = self._caller.endpoint(endpoint)
-        await self._caller.run(barrier, left(), chosen)
+        await self._caller.run(barrier, time_left(), chosen)
         return chosen.url

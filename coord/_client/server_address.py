@@ -51,15 +51,15 @@ class ServerAddress:
     use_variables: bool = False
     folder: user_folder.UserFolder | None = None
 
-    def revive(self, left: float | None) -> None:
-        """Restart the local server. Blocking connections call this when they cannot connect."""
+    def revive(self, seconds: float | None) -> None:
+        """Restart the local server within `seconds`. Blocking connections call this when they cannot connect."""
         if self.local is not None:
-            self.local.ensure(START_TIMEOUT if left is None else min(left, START_TIMEOUT))
+            self.local.ensure(START_TIMEOUT if seconds is None else min(seconds, START_TIMEOUT))
 
-    async def async_revive(self, left: float | None) -> None:
+    async def async_revive(self, seconds: float | None) -> None:
         """Like `revive`, for asyncio."""
         if self.local is not None:
-            await asyncio.to_thread(self.revive, left)
+            await asyncio.to_thread(self.revive, seconds)
 
     def check_process(self) -> None:
         """Check that the server can be reached from this process.
@@ -82,7 +82,10 @@ class ServerAddress:
 
 def endpoints_from_environment() -> str | None:
     """Return the URL from the environment, if any."""
-    return next((os.environ[name] for name in _VARIABLES if os.environ.get(name)), None)
+    for name in _VARIABLES:
+        if url := os.environ.get(name):
+            return url
+    return None
 
 
 def namespace_from_environment() -> bytes:
@@ -102,11 +105,19 @@ def same_server(*urls: str | Sequence[str] | None) -> bool:
     """
     if all(url == urls[0] for url in urls):
         return True
+
     try:
-        targets = [address.parse(url if isinstance(url, str) else ",".join(url or ())) for url in urls]
+        address_sets = {_addresses(url) for url in urls}
     except (UsageError, TypeError):
         return False  # missing, embedded, a folder or malformed
-    return len({frozenset(endpoint.address for endpoint in target.endpoints) for target in targets}) == 1
+    return len(address_sets) == 1
+
+
+def _addresses(url: str | Sequence[str] | None) -> frozenset[str]:
+    """Return the addresses of the endpoints in one or more URLs."""
+    if not isinstance(url, str):
+        url = ",".join(url or ())
+    return frozenset(endpoint.address for endpoint in address.parse(url).endpoints)
 
 
 def find(url: str | Sequence[str] | None = None) -> ServerAddress:
@@ -122,6 +133,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     use_variables = url is None
     if url is None:
         url = endpoints_from_environment()
+
     if url is None:
         check_allowed()
         local = LocalServer()
@@ -129,12 +141,14 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
             local.check_directory()
         warn_local_server(local.directory)
         return ServerAddress(local.url, local=local)
+
     if not isinstance(url, str):
-        if not isinstance(url, Sequence) or not url or not all(isinstance(each, str) for each in url):
+        if not isinstance(url, Sequence) or not url or not all(isinstance(part, str) for part in url):
             raise UsageError(f"url must be a str or a list of str, not {url!r}")
         if len(url) > 1 or not url[0].startswith(user_folder.SCHEME):
             return ServerAddress(tuple(url))
-        url = url[0]
+        url = url[0]  # a folder, as the only element
+
     scheme, _, rest = url.partition("://")
     if scheme == "file":
         folder = user_folder.UserFolder.read(url)
@@ -151,6 +165,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
 
 
 def _embed(path: str | None) -> ServerAddress:
+    """Start a server in this process, with its data in `path`, or in memory if that is None."""
     from coord.server.run.embedded import EmbeddedServer
 
     server = EmbeddedServer(path)

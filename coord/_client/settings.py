@@ -37,15 +37,18 @@ class Credentials:
     @classmethod
     def from_environment(cls) -> Credentials:
         """Read coord's variables or, if none is set, etcdctl's. Empty ones count as unset."""
-        names, insecure = CREDENTIAL_VARIABLES, False
-        if not any(map(os.environ.get, names)):
-            ours, theirs = os.environ.get("COORD_ENDPOINTS"), os.environ.get("ETCDCTL_ENDPOINTS")
+        names = CREDENTIAL_VARIABLES
+        insecure = False
+        if not any(os.environ.get(name) for name in names):
+            ours = os.environ.get("COORD_ENDPOINTS")
+            theirs = os.environ.get("ETCDCTL_ENDPOINTS")
             if ours and theirs and ours != theirs:
                 return cls()  # etcdctl's password is for another cluster
             names = ("ETCDCTL_USER", "ETCDCTL_PASSWORD", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY")
             insecure = os.environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in ("1", "t", "true")
+
         user, password, cacert, cert, key = (os.environ.get(name) or None for name in names)
-        return cls(user, password, cacert, cert, key, insecure)
+        return cls(user=user, password=password, cacert=cacert, cert=cert, key=key, insecure_skip_tls_verify=insecure)
 
     @property
     def login(self) -> tuple[str | None, str | None]:
@@ -66,9 +69,13 @@ class Credentials:
         """
         if not (self.cacert or self.cert or self.key or self.insecure_skip_tls_verify):
             return endpoints, None
-        if "://" not in endpoints.partition(",")[0] and not endpoints.startswith("unix:"):
+
+        first_endpoint, _, _ = endpoints.partition(",")
+        if "://" not in first_endpoint and not endpoints.startswith("unix:"):
             endpoints = f"https://{endpoints}"
-        if not any(f"{scheme}://" in endpoints for scheme, secure in SCHEME_USES_TLS.items() if secure):
+
+        uses_tls = any(f"{scheme}://" in endpoints for scheme, secure in SCHEME_USES_TLS.items() if secure)
+        if not uses_tls:
             return endpoints, None
         return endpoints, Tls(self.cacert, self.cert, self.key, insecure_skip_verify=self.insecure_skip_tls_verify)
 
@@ -123,16 +130,25 @@ def connection_settings(
     defaults = Credentials.from_environment() if variables else Credentials()
     if tls is None and isinstance(urls, str):
         urls, tls = defaults.secure(urls)
-    found: list[Endpoint] = []
-    for url in (urls,) if isinstance(urls, str) else urls:
+    if isinstance(urls, str):
+        urls = (urls,)
+
+    endpoints: list[Endpoint] = []
+    for url in urls:
         target = address.parse(url)
-        found.extend(target.endpoints)
+        endpoints.extend(target.endpoints)
         if user is None and target.user is not None:
-            user, password = target.user, password if password is not None else target.password
+            user = target.user
+            if password is None:
+                password = target.password
+
+    # The environment's password does not apply if the environment names another user.
     default_user, default_password = defaults.login
-    user = default_user if user is None else user
+    if user is None:
+        user = default_user
     if password is None and user is not None and default_user in (None, user):
         password = default_password
-    if tls is not None and not any(endpoint.secure for endpoint in found):
+
+    if tls is not None and not any(endpoint.secure for endpoint in endpoints):
         raise UsageError("tls was given, but no endpoint is https://")
-    return Settings(tuple(dict.fromkeys(found)), tls, user, password)
+    return Settings(endpoints=tuple(dict.fromkeys(endpoints)), tls=tls, user=user, password=password)

@@ -47,8 +47,8 @@ class Tls:
 
 
 def file_stamps(tls: Tls) -> tuple[int, ...]:
-    """Modification times of the files."""
-    return tuple(_stamp(each) for each in (tls.ca, tls.cert, tls.key))
+    """Return the modification times of the files, which show whether they have to be reloaded."""
+    return tuple(_stamp(source) for source in (tls.ca, tls.cert, tls.key))
 
 
 def ssl_context(tls: Tls) -> ssl.SSLContext:
@@ -62,8 +62,10 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
     # As in etcdctl, a trusted CA need not be a root, and host names are matched only against SANs.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.hostname_checks_common_name = False
+
     if tls.insecure_skip_verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False  # first, or `ssl` would reject CERT_NONE
+        context.verify_mode = ssl.CERT_NONE
     elif tls.ca is None:
         Path(os.devnull).read_bytes()  # raises without a free descriptor, where OpenSSL would silently load nothing
         context.load_default_certs()
@@ -73,19 +75,24 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
             context.load_verify_locations(cadata=authorities)
         except (ssl.SSLError, ValueError) as error:
             raise UsageError(f"ca is not a certificate in PEM format: {error}") from error
+
     if tls.cert is not None and tls.key is not None:
         _load_client_certificate(context, tls.cert, tls.key)
     return context
 
 
 def _load_client_certificate(context: ssl.SSLContext, cert: PathOrPem, key: PathOrPem) -> None:
-    """OpenSSL reads only files. A combined copy also covers bytes, pipes, and a chain that is stored with the key."""
-    cert_pem, key_pem = read_file(cert), read_file(key)
+    """Load a certificate and its key into `context`, from a temporary copy of both.
+
+    OpenSSL reads only files. A combined copy also covers bytes, pipes, and a chain that is stored with the key.
+    """
+    cert_pem = read_file(cert)
+    key_pem = read_file(key)
     try:
         with secret_file(key_pem + b"\n" + cert_pem) as path:
             _load_files(context, path, path)
     except OSError:  # a read-only container may have no place for the copy
-        if any(isinstance(each, bytes) or not os.path.isfile(each) for each in (cert, key)):
+        if any(isinstance(source, bytes) or not os.path.isfile(source) for source in (cert, key)):
             raise
         _load_files(context, os.fsdecode(cert), os.fsdecode(key))
 

@@ -40,18 +40,24 @@ class UserFolder:
         Raises:
             UsageError: If the path is relative, or a file is missing or malformed.
         """
-        path = Path(re.sub(r"^/(?=[A-Za-z]:)", "", unquote(url.removeprefix(SCHEME))))  # file:///C:/ on Windows
+        path_text = unquote(url.removeprefix(SCHEME))
+        path = Path(re.sub(r"^/(?=[A-Za-z]:)", "", path_text))  # file:///C:/ on Windows
         if not path.is_absolute():  # a child process may have another working directory
             raise UsageError(f"file:// needs the absolute path of a folder, such as file:///run/secrets/shop: {url!r}")
+
         content = read_file(path / SETTINGS_FILE)
         try:
             settings = json.loads(content)
-            endpoints, namespace = ",".join(settings["endpoints"]), to_bytes(settings["namespace"])
+            endpoints = ",".join(settings["endpoints"])
+            namespace = to_bytes(settings["namespace"])
         except (ValueError, KeyError, TypeError) as error:
             raise UsageError(f"{path / SETTINGS_FILE} must be JSON with endpoints and a namespace") from error
-        if not all(each.startswith("https://") for each in endpoints.split(",")):
+        if not all(endpoint.startswith("https://") for endpoint in endpoints.split(",")):
             raise UsageError(f"the endpoints in {path / SETTINGS_FILE} must be a list of https:// URLs")
-        ca, cert, key = (path / name for name in ("ca.crt", "tls.crt", "tls.key"))
-        for each in (ca, cert, key):
-            read_file(each)
-        return cls(url, endpoints, namespace, Tls(ca, cert, key))
+
+        ca = path / "ca.crt"
+        cert = path / "tls.crt"
+        key = path / "tls.key"
+        for file in (ca, cert, key):
+            read_file(file)  # report a missing file now, instead of on the first connection
+        return cls(url=url, endpoints=endpoints, namespace=namespace, tls=Tls(ca=ca, cert=cert, key=key))

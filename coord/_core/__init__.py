@@ -24,7 +24,7 @@ coroutines.py, which explains how one algorithm serves both threads and asyncio.
       coroutines      runs a backend coroutine from blocking code or from asyncio
       waiting         mailboxes, listeners, locks, and calls in another thread
       notices         wakes threads and event loops in batches, in order of urgency
-      atomic          a flag that only the first caller gets to set
+      atomic          a flag and a slot that only the first caller gets to set
       weak            iterates safely over a weak dictionary
       gil             refuses free-threaded Python
 

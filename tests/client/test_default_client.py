@@ -22,8 +22,8 @@ def _as_in_a_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fail on any attempt to read the endpoint from the environment."""
     monkeypatch.setenv("COORD_ENDPOINTS", "no://where")
     yield
-    for choice in defaults.client_choices.copy():
-        choice.__exit__()
+    for override in defaults.overrides.copy():
+        override.__exit__()
 
 
 def test_a_decorated_leader_may_stand_in_a_module() -> None:

@@ -51,7 +51,8 @@ class Auth(Checked):
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         options = auth_pb2.UserAddOptions(no_password=password is None)
-        self._caller.run(change(methods.USER_ADD, no_result, name=name, password=password, options=options), timeout)
+        call = change(methods.USER_ADD, no_result, name=name, password=password, options=options)
+        self._caller.run(call, timeout)
 
     def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -171,6 +172,5 @@ class Auth(Checked):
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        self._caller.run(
-            change(methods.ROLE_REVOKE_PERMISSION, no_result, role=role, key=start, range_end=end), timeout
-        )
+        call = change(methods.ROLE_REVOKE_PERMISSION, no_result, role=role, key=start, range_end=end)
+        self._caller.run(call, timeout)

@@ -39,7 +39,7 @@ class Caller:
             return self._connection.unary(call, deadline=deadline, once=once, endpoint=endpoint)
         except CoordError as error:
             call.raise_unless_done(error)
-            return call.read(None)
+            return call.read(None)  # an earlier attempt was applied; such calls have no result
 
     def stream(
         self, method: Method, request: Any, endpoint: str | None = None, timeout: Timeout = None
@@ -48,6 +48,7 @@ class Caller:
         self._server.check_process()
         deadline, _ = retry.limits(timeout, self._timeout, clock.now())
         opened = self._connection.open_stream(method, request, deadline=deadline, endpoint=self.endpoint(endpoint))
+
         try:
             while deadline is None or clock.now() < deadline:
                 if (message := opened.receive(deadline)) is not None:
@@ -71,6 +72,7 @@ class Caller:
         endpoints = self._connection.core.endpoints
         if url is None:
             return endpoints.choose(clock.now())
+
         parsed = address.parse(url).endpoints[0]
         return next((known for known in endpoints.all if known.address == parsed.address), parsed)
 
@@ -80,10 +82,12 @@ class Caller:
         Raises:
             Unavailable: If there is no leader, or its address is unknown.
         """
-        remaining = self.shared_timeout(timeout)
-        members = self.run(calls.members(linearizable=True), remaining())  # also finds a working endpoint
+        time_left = self.shared_timeout(timeout)
+        members = self.run(calls.members(linearizable=True), time_left())  # also finds a working endpoint
         current = self.endpoint(None)
-        status = self.run(calls.status(current.address), remaining(), current)
+        status = self.run(calls.status(current.address), time_left(), current)
+
+        # Prefer the address in use to the advertised one.
         if status.leader and status.leader == status.header.member_id:
             return current
         for member in members:

@@ -108,17 +108,21 @@ class Client(ClientBase, Recipes):
         if namespace is None:
             namespace = server_address.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
+
         self._server_address = server_address.find(url)
         if folder := self._server_address.folder:
-            self._namespace, tls = self._namespace or folder.namespace, tls or folder.tls
+            self._namespace = self._namespace or folder.namespace
+            tls = tls or folder.tls
+
         try:
             settings = connection_settings(
-                self._server_address.url, user, password, tls, self._server_address.use_variables
+                self._server_address.url, user, password, tls, variables=self._server_address.use_variables
             )
         except BaseException:
-            self._server_address.leave()
+            self._server_address.leave()  # `find` may have started an embedded server
             raise
-        self._connection = Connection(settings, self._history, unreachable=self._server_address.revive)
+
+        self._connection = Connection(settings, self._reset_detector, unreachable=self._server_address.revive)
         self._core = self._connection.core
         self._caller = Caller(self._connection, self._server_address, self._namespace, self._timeout)
         self._unchecked_backend = BlockingBackend(
@@ -142,6 +146,8 @@ class Client(ClientBase, Recipes):
         for a running `every` or `leader_only` function.
         """
         fork.generation()  # after a fork without hooks, closing would wait for the parent's threads
+
+        # Each part needs the later ones to clean up. All of them are closed, even if one fails or is interrupted.
         try:
             self._tasks.close()
         finally:
@@ -200,7 +206,18 @@ class Client(ClientBase, Recipes):
         check_int(limit, "limit", minimum=0)
         check_int(revision, "revision", minimum=0)
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        request = Get(start, end, limit, revision, order, target, serializable, keys_only, count_only)
+
+        request = Get(
+            start,
+            end,
+            limit=limit,
+            revision=revision,
+            order=order,
+            target=target,
+            serializable=serializable,
+            keys_only=keys_only,
+            count_only=count_only,
+        )
         return self.read(request, timeout=timeout)
 
     def read(self, request: ops.Get, *, timeout: Timeout = DEFAULT) -> RangeResult:
@@ -234,13 +251,14 @@ class Client(ClientBase, Recipes):
         check_int(page, "page", minimum=1)
         check_int(revision, "revision", minimum=0)
         start, end = span(prefix, prefix=True)
+
         more = True
         while more:
             request = Get(start, end, limit=page, revision=revision, serializable=serializable, keys_only=keys_only)
-            found = self.read(request, timeout=timeout)
-            revision = revision or found.header.revision
-            more = found.more
-            for item in found.items:
+            result = self.read(request, timeout=timeout)
+            revision = revision or result.header.revision  # all pages are read at the revision of the first
+            more = result.more
+            for item in result.items:
                 yield item
                 start = item.key + b"\x00"  # the next key after this one
 
@@ -269,17 +287,19 @@ class Client(ClientBase, Recipes):
         request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
         if ttl is None:
             return self.write(request, timeout=timeout)
+
         if lease or keep_lease:
             raise UsageError("pass only one of lease, keep_lease and ttl")
         return self._write_expiring(request, ttl_seconds(ttl), client_deadline(self, timeout))
 
     def _write_expiring(self, request: ops.Put, ttl: float, deadline: float | None) -> PutResult:
+        """Write a key on a shared lease. If that lease turns out to be gone, try again with a new one."""
         backend = self._backend
         while True:
             lease = run_blocking(shared_lease(backend, (request.key,), ttl, deadline))
-            left = None if deadline is None else max(0.0, deadline - backend.now())
+            remaining = None if deadline is None else max(0.0, deadline - backend.now())
             try:
-                return self.write(request._replace(lease=lease), timeout=left)
+                return self.write(request._replace(lease=lease), timeout=remaining)
             except LeaseNotFound:
                 forget_shared_leases(backend)
 
@@ -363,7 +383,15 @@ class Client(ClientBase, Recipes):
             ClosedError: If the client was closed.
         """
         start, end = span(key, prefix=prefix, range_end=range_end)
-        spec = WatchSpec(start, end, from_revision, puts, deletes, bool(previous), progress)
+        spec = WatchSpec(
+            start,
+            end,
+            from_revision=from_revision,
+            puts=puts,
+            deletes=deletes,
+            previous=bool(previous),
+            progress=progress,
+        )
         return Watch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
@@ -379,6 +407,7 @@ class Client(ClientBase, Recipes):
         backend = self._backend
         seconds = timeout_seconds(timeout, self._timeout)
         deadline = None if seconds is None else backend.now() + seconds
+
         session = run_blocking(backend.session(ttl_seconds(ttl), deadline=deadline))
         session.pinned = True
         return Session(session)
@@ -416,8 +445,11 @@ class Client(ClientBase, Recipes):
             ClosedError: If the client was closed.
         """
         check_callback(callback, ["health"])
-        notify = partial(as_coroutine(call_in_subtask), partial(call_listener, callback))
-        return self._background(health_listener(self._history.monitor, notify), name="listener").end
+
+        call_callback = partial(call_listener, callback)
+        notify = partial(as_coroutine(call_in_subtask), call_callback)
+        task = self._background(health_listener(self._reset_detector.monitor, notify), name="listener")
+        return task.end
 
     # --- the history
 
@@ -460,8 +492,10 @@ class Client(ClientBase, Recipes):
 
         if on_progress is not None:
             check_inline(on_progress, ["read", "total"])
-        scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
-        return replay(self._connection, scope, max_revisions, back_to, on_progress)
+
+        encoded_name = None if name is None else to_bytes(name)
+        scope = Scope(self._backend, self._namespace, encoded_name, timeout)
+        return replay(self._connection, scope, max_revisions=max_revisions, back_to=back_to, on_progress=on_progress)
 
     def follow_history(
         self, name: str | bytes | None = None, *, after: int = 0, timeout: Timeout = DEFAULT
@@ -487,7 +521,9 @@ class Client(ClientBase, Recipes):
         from coord._client.history.scope import Scope
 
         check_int(after, "after", minimum=0)
-        scope = Scope(self._backend, self._namespace, None if name is None else to_bytes(name), timeout)
+        encoded_name = None if name is None else to_bytes(name)
+        scope = Scope(self._backend, self._namespace, encoded_name, timeout)
+
         follower = Follower(scope, after)
         try:
             yield run_blocking(follower.open())
@@ -508,7 +544,8 @@ class Client(ClientBase, Recipes):
         from coord.recipes._base.history.processes import parse_processes
 
         try:
-            return parse_processes((self.range(PROCESSES, prefix=True, timeout=timeout)).items)
+            result = self.range(PROCESSES, prefix=True, timeout=timeout)
+            return parse_processes(result.items)
         except PermissionDenied:
             return {}
 
@@ -577,7 +614,8 @@ class Client(ClientBase, Recipes):
         """
         from coord._client._blocking.diagnostics.doctor import Doctor
 
-        return Doctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(lock_graph, hashes)
+        doctor = Doctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None))
+        return doctor.run(lock_graph, hashes)
 
     @property
     def lease(self) -> Leases:

@@ -38,14 +38,15 @@ class Maintenance(Checked):
         Raises:
             RequestError, ClosedError: If the request fails.
         """
-        left = self._caller.shared_timeout(timeout)
-        found = self._caller.run(calls.alarms(), left())
-        for alarm in found:
+        time_left = self._caller.shared_timeout(timeout)
+        alarms = self._caller.run(calls.alarms(), time_left())
+
+        for alarm in alarms:
             call = calls.query(
                 methods.ALARM, convert.alarms, action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.kind
             )
-            self._caller.run(call, left())
-        return found
+            self._caller.run(call, time_left())
+        return alarms
 
     def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
         """Defragment one member's database to shrink its file. The member is unavailable while this runs.
@@ -53,9 +54,8 @@ class Maintenance(Checked):
         Raises:
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
-        self._caller.run(
-            calls.change(methods.DEFRAGMENT, calls.no_result), timeout, endpoint=self._caller.endpoint(endpoint)
-        )
+        call = calls.change(methods.DEFRAGMENT, calls.no_result)
+        self._caller.run(call, timeout, endpoint=self._caller.endpoint(endpoint))
 
     def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT) -> KeyspaceHash:
         """Return one member's hash of all keys up to `revision`, or the current revision if it is 0.
@@ -74,11 +74,11 @@ class Maintenance(Checked):
             RequestRefused: If the target is not a voting member of the cluster.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError: If the request fails.
         """
-        left = self._caller.shared_timeout(timeout)
-        leader = self._caller.leader(left())
-        self._caller.run(
-            calls.change(methods.MOVE_LEADER, calls.no_result, targetID=member_id), left(), endpoint=leader
-        )
+        time_left = self._caller.shared_timeout(timeout)
+        leader = self._caller.leader(time_left())
+
+        call = calls.change(methods.MOVE_LEADER, calls.no_result, targetID=member_id)
+        self._caller.run(call, time_left(), endpoint=leader)
 
     def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
@@ -142,12 +142,14 @@ class Maintenance(Checked):
             RequestRefused, ClosedError: If the request fails.
             OSError: If the file cannot be written.
         """
-        left = self._caller.shared_timeout(timeout)
+        time_left = self._caller.shared_timeout(timeout)
         if not stale:
-            endpoint = self._current_member(endpoint, DEFAULT if timeout is None else left())
+            quorum_timeout = DEFAULT if timeout is None else time_left()
+            endpoint = self._current_member(endpoint, quorum_timeout)
+
         file = in_thread(_PartialFile, path)
         try:
-            for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, left()):
+            for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, time_left()):
                 in_thread(file.write, chunk.blob)
             in_thread(file.finish)
         finally:
@@ -156,9 +158,11 @@ class Maintenance(Checked):
 
     def _current_member(self, endpoint: str | None, timeout: Timeout) -> str:
         """Return the URL of a member that has applied all acknowledged writes."""
-        left, barrier = self._caller.shared_timeout(timeout), calls.fetch(Get(b"\0"))
+        time_left = self._caller.shared_timeout(timeout)
+        barrier = calls.fetch(Get(b"\0"))  # a member catches up before it responds to a linearizable read
         if endpoint is None:
-            self._caller.run(barrier, left())  # fails over to a member with a quorum
+            self._caller.run(barrier, time_left())  # fails over to a member with a quorum
+
         chosen = self._caller.endpoint(endpoint)
-        self._caller.run(barrier, left(), chosen)
+        self._caller.run(barrier, time_left(), chosen)
         return chosen.url

@@ -46,6 +46,7 @@ class Watch(Checked):
         if not spec.puts and not spec.deletes:
             raise UsageError("at least one of puts and deletes must be True")
         check_int(spec.from_revision, "from_revision", minimum=0, maximum=2**63 - 1)
+
         self._backend = backend
         self._spec = spec
         self._resyncs = on_compacted == "resync"
@@ -56,7 +57,8 @@ class Watch(Checked):
         self._closed = False
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._spec.key!r} revision={self.revision}{' closed' * self.closed}>"
+        closed = " closed" if self.closed else ""
+        return f"<{type(self).__name__} {self._spec.key!r} revision={self.revision}{closed}>"
 
     @property
     def revision(self) -> int:
@@ -83,8 +85,10 @@ class Watch(Checked):
         try:
             if self._watching is None or self._closed:
                 self._watch(self._spec)
+
             deadline = None if self._opening is None else clock.now() + self._opening
-            self._revision = max(self._revision, run_blocking(self._opened().confirmed(deadline=deadline)))
+            confirmation = self._opened().confirmed(deadline=deadline)
+            self._revision = max(self._revision, run_blocking(confirmation))
         except BaseException as error:
             if not (self._resyncs and isinstance(error, Compacted)):  # else `next` hits the error again and resyncs
                 self.close()
@@ -133,17 +137,22 @@ class Watch(Checked):
         """
         seconds = timeout_seconds(timeout, self._timeout)
         deadline = None if seconds is None else clock.now() + seconds
+
         try:
             batch = run_blocking(self._opened().next(deadline=deadline))
         except CallTimeout as late:
             if late.__cause__ is not None:  # the stream is down
                 raise
             expired = WaitTimeout("timed out waiting for an event")
-            raise (run_blocking(timeout_error(self._backend, late, expired)) if seconds else expired) from None
+            if not seconds:
+                raise expired from None
+            error = run_blocking(timeout_error(self._backend, late, expired))
+            raise error from None
         except Compacted:
             if not self._resyncs:
                 raise
             batch = self._resync(deadline)
+
         self._revision = batch.revision
         return batch
 
@@ -156,8 +165,9 @@ class Watch(Checked):
         for batch in self:
             for event in batch.events:
                 yield event
-            for item in batch.items if self._spec.puts else ():
-                yield WatchEvent(EventKind.PUT, item)
+            if self._spec.puts:
+                for item in batch.items:
+                    yield WatchEvent(EventKind.PUT, item)
 
     def _opened(self) -> Watching:
         if self._watching is not None:
@@ -167,6 +177,7 @@ class Watch(Checked):
         raise UsageError("the watch is not open; use it in a with block, or call open()")
 
     def _watch(self, spec: WatchSpec) -> None:
+        """Start a new watcher on the client's stream, and read from it from now on."""
         self._watching = Watching(self._backend, [spec])
         if self._closed:  # perhaps by another thread in the meantime
             self._watching.close()
@@ -177,8 +188,9 @@ class Watch(Checked):
         if deadline is not None and deadline <= clock.now():
             # Allow time for one request, or polling with timeout=0 would never succeed.
             deadline = clock.now() + NO_WAIT
-        found = run_blocking(self._backend.range(Get(self._spec.key, self._spec.range_end), deadline=deadline))
+        result = run_blocking(self._backend.range(Get(self._spec.key, self._spec.range_end), deadline=deadline))
+
         stale = self._opened()
-        self._watch(replace(self._spec, from_revision=found.header.revision + 1, newest=found.newest))
+        self._watch(replace(self._spec, from_revision=result.header.revision + 1, newest=result.newest))
         stale.close()
-        return WatchBatch(found.header.revision, resync=True, items=found.items)
+        return WatchBatch(result.header.revision, resync=True, items=result.items)

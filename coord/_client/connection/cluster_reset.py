@@ -14,6 +14,7 @@ from heapq import heappushpop
 
 from coord._client.connection.health import HealthMonitor
 from coord._core import clock
+from coord._core.atomic import AtomicSlot
 from coord.errors import ClusterReset
 
 Mark = tuple[int, int, int]
@@ -25,14 +26,14 @@ class _Epoch:
     """A period of continuous history.
 
     `revision` and `term` are one-element lists, because `heappushpop` atomically keeps the larger value. `successor` is
-    a dict, because `setdefault` is an atomic compare-and-set.
+    filled by the first thread that detects the end of the epoch.
     """
 
     number: int
     cluster_id: int
     revision: list[int]
     term: list[int]
-    successor: dict[None, _Epoch] = field(default_factory=dict)
+    successor: AtomicSlot[_Epoch] = field(default_factory=AtomicSlot)
 
 
 class ResetDetector:
@@ -46,7 +47,7 @@ class ResetDetector:
     """
 
     def __init__(self) -> None:
-        self._epoch = _Epoch(0, 0, [0], [0])
+        self._epoch = _Epoch(number=0, cluster_id=0, revision=[0], term=[0])
         self._listeners: dict[object, Callable[[ClusterReset], None]] = {}
         self.monitor = HealthMonitor()
         self.lost_at = -math.inf
@@ -80,6 +81,7 @@ class ResetDetector:
         sent_epoch, sent_revision, sent_term = sent
         if sent_epoch != epoch.number:
             return  # the loss has already been reported
+
         if cluster_id and epoch.cluster_id and cluster_id != epoch.cluster_id:
             text = f"another cluster responded: its ID is {cluster_id:x}, expected {epoch.cluster_id:x}"
         elif linearizable and revision < sent_revision:
@@ -92,6 +94,7 @@ class ResetDetector:
                 heappushpop(epoch.revision, revision)
                 heappushpop(epoch.term, term)
             return
+
         lost = ClusterReset(
             text,
             cluster_id=cluster_id,
@@ -101,23 +104,30 @@ class ResetDetector:
             term=term,
             seen_term=sent_term,
         )
+
+        # The response begins the next epoch. Only a linearizable one shows its revision and term.
         if not linearizable:
-            revision = term = 0
-        if self._replace(epoch, _Epoch(epoch.number + 1, cluster_id, [revision], [term]), lost):
+            revision = 0
+            term = 0
+        successor = _Epoch(number=epoch.number + 1, cluster_id=cluster_id, revision=[revision], term=[term])
+        if self._replace(epoch, successor, lost):
             raise lost
 
     def reset(self, lost: ClusterReset) -> None:
         """Start a new epoch after a watch has detected a loss, and notify the listeners."""
         epoch = self._epoch
-        self._replace(epoch, _Epoch(epoch.number + 1, 0, [0], [0]), lost)
+        successor = _Epoch(number=epoch.number + 1, cluster_id=0, revision=[0], term=[0])
+        self._replace(epoch, successor, lost)
 
     def _replace(self, old: _Epoch, new: _Epoch, lost: ClusterReset) -> bool:
         """End an epoch. Returns False if another thread ended it first."""
-        successor = old.successor.setdefault(None, new)
+        # Every caller installs the winner's epoch, because the winner may be interrupted before it has done so.
+        successor = old.successor.fill(new)
         if self._epoch is old:
             self._epoch = successor
         if successor is not new:
             return False
+
         self.lost_at = clock.now()
         for listener in list(self._listeners.values()):
             listener(lost)

@@ -52,7 +52,7 @@ class Endpoints:
         self._rests = {endpoint: _Rest() for endpoint in endpoints}
         self._candidates = rng.sample(self.all, len(self.all))  # least recently tried first
         self._next_search = -math.inf
-        self._switched = self.all[0], -math.inf
+        self._switched = (self.all[0], -math.inf)  # the endpoint and the time of the last `switch`
         self._lock = threading.RLock()  # reentrant: a signal handler may make a call while the lock is held
 
     def choose(self, now: float, avoid: Collection[Endpoint] = ()) -> Endpoint:
@@ -63,12 +63,17 @@ class Endpoints:
             avoid: Endpoints that failed in this call, used only if there is no other.
         """
         with self._lock:
-            current, rests = self.current, self._rests
+            current = self.current
             if current is not None and current not in avoid:
                 return current
+
+            rests = self._rests
             untried = [endpoint for endpoint in rests if endpoint not in avoid] or self.all
-            awake = [endpoint for endpoint in untried if rests[endpoint].until <= now]
-            chosen = self._rng.choice(awake) if awake else min(untried, key=lambda endpoint: rests[endpoint].until)
+            rested = [endpoint for endpoint in untried if rests[endpoint].until <= now]
+            if rested:
+                chosen = self._rng.choice(rested)
+            else:
+                chosen = min(untried, key=lambda endpoint: rests[endpoint].until)
             self.current = chosen
             return chosen
 
@@ -86,23 +91,32 @@ class Endpoints:
                 rest.failures += 1
                 seconds = exponential_delay(rest.failures, REST_FIRST, REST_LIMIT)
                 rest.until = now + seconds * (0.5 + self._rng.random() / 2)
+
             if self.current == endpoint:
                 self.current = None
 
     def candidate(self, now: float, avoid: Collection[Endpoint]) -> Endpoint | None:
         """Return an endpoint that might replace a silent one, or None if there is none or the last try was recent."""
         with self._lock:
-            usable = [each for each in self._candidates if each not in avoid and self._rests[each].until <= now]
+            usable = [
+                endpoint
+                for endpoint in self._candidates
+                if endpoint not in avoid and self._rests[endpoint].until <= now
+            ]
             if now < self._next_search or not usable:
                 return None
             self._next_search = now + SEARCH_INTERVAL
-            chosen = next((each for each in usable if each == self.current), usable[0])
-            self._candidates = [*(each for each in self._candidates if each != chosen), chosen]
+
+            # Prefer the current endpoint. The chosen one moves to the end, so that the others get their turn.
+            chosen = next((endpoint for endpoint in usable if endpoint == self.current), usable[0])
+            others = [endpoint for endpoint in self._candidates if endpoint != chosen]
+            self._candidates = [*others, chosen]
             return chosen
 
     def switch(self, endpoint: Endpoint, now: float) -> None:
         """Use a candidate that has responded promptly."""
-        self.current, self._switched = endpoint, (endpoint, now)
+        self.current = endpoint
+        self._switched = (endpoint, now)
 
     def confirmed(self, now: float) -> bool:
         """Return whether the current endpoint has just responded promptly, so that no search is needed."""
@@ -116,4 +130,7 @@ class Endpoints:
 
     def others(self, endpoint: Endpoint, now: float, avoid: Collection[Endpoint] = ()) -> bool:
         """Return whether another endpoint is worth trying."""
-        return any(rest.until <= now and e != endpoint and e not in avoid for e, rest in self._rests.items())
+        for other, rest in self._rests.items():
+            if rest.until <= now and other != endpoint and other not in avoid:
+                return True
+        return False

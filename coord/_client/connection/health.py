@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from coord._core import fork
+from coord._core.atomic import AtomicFlag, AtomicSlot
 from coord._core.error_groups import TRANSIENT
 from coord._core.log_queue import log_queue
 from coord._core.logs import SafeLogger
@@ -31,13 +32,13 @@ class Outage:
         first: When the first failure was reported.
         last: When the latest failure was reported.
         reason: The most informative error.
-        unreported: Emptied by the one thread that reports the outage.
+        reported: Set by the one thread that reports the outage.
     """
 
     first: float
     last: float
     reason: CoordError
-    unreported: dict[None, bool] = field(default_factory=lambda: {None: True})
+    reported: AtomicFlag = field(default_factory=AtomicFlag)
 
 
 class HealthMonitor:
@@ -60,7 +61,7 @@ class HealthMonitor:
         self._health = Health(ConnectionState.NEW, time.time())
         self._final: Health | None = None  # separate, so that no concurrent report can overwrite it
         self.steady = False
-        self._outage: dict[None, Outage] = {}  # `setdefault` and `pop` are atomic
+        self._outage: AtomicSlot[Outage] = AtomicSlot()
         self._listeners = Listeners()
         self.reconnected = Listeners()
 
@@ -72,34 +73,38 @@ class HealthMonitor:
     @property
     def outage(self) -> Outage | None:
         """The current outage, or None if the last report was a response."""
-        return self._outage.get(None)
+        return self._outage.get()
 
     def failed(self, error: CoordError, now: float, servers: str) -> None:
         """Report a request that got no response from any server."""
-        outage = self._outage.setdefault(None, Outage(now, now, error))
+        outage = self._outage.fill(Outage(first=now, last=now, reason=error))
         outage.last = now
         if not isinstance(error, TRANSIENT):
             # For example "cannot create the directory", which is more informative than "connection refused".
             outage.reason = error
-        report = now - outage.first >= SUSPENDED_SECONDS and outage.unreported.pop(None, False)
-        if report and self.health.ok:
+
+        should_report = now - outage.first >= SUSPENDED_SECONDS and outage.reported.try_set()
+        if should_report and self.health.ok:
             self._become(ConnectionState.SUSPENDED, outage.reason)
         self.steady = False
-        if report:
+
+        if should_report:
             text = "no response from %s for %.0f s: %s"
             log_queue.add(logger, logging.WARNING, text, servers, now - outage.first, outage.reason)
 
     def answered(self, now: float, servers: str) -> None:
         """Report a response or a watch event."""
         self.steady = True
-        outage = self._outage.pop(None, None)
+        outage = self._outage.take()
+
         if self.health.state is ConnectionState.NEW:
             self._become(ConnectionState.CONNECTED)
         elif not self.health.ok:
             self._become(ConnectionState.RECONNECTED)
+
         if outage is not None:
             self.reconnected.notify()
-            if not outage.unreported:
+            if outage.reported:
                 log_queue.add(logger, logging.INFO, "%s is responding again after %.0f s", servers, now - outage.first)
 
     def lease_lost(self, error: CoordError) -> None:

@@ -57,9 +57,11 @@ class Login:
         """
         try:
             if isinstance(self.password, Path):
-                present = self.password.read_text().rstrip("\r\n")
+                current = self.password.read_text().rstrip("\r\n")
+            elif callable(self.password):
+                current = call(self.password)
             else:
-                present = call(self.password) if callable(self.password) else self.password or ""
+                current = self.password or ""
         except UsageError:
             raise
         except Exception as error:
@@ -67,7 +69,10 @@ class Login:
             if is_shortage(error):
                 raise Unavailable(text) from error
             raise AuthenticationFailed(text, code=statuses.UNAUTHENTICATED, text=text, user=self.user) from error
-        return [present] if self.last_password in (None, present) else [present, str(self.last_password)]
+
+        if self.last_password in (None, current):
+            return [current]
+        return [current, str(self.last_password)]
 
     def needed(self, now: float) -> bool:
         """Return whether a token must be fetched before the next request. If not, mark the current one as used."""
@@ -75,6 +80,7 @@ class Login:
             return False
         if not self.metadata or now >= self._expires or now - self._used >= TOKEN_IDLE_LIMIT:
             return True
+
         self._used = now
         return False
 
@@ -84,10 +90,13 @@ class Login:
         self.generation += 1
         self._disabled = False
         self._used = now
+
         expires = jwt_expiry(token)
-        life = float("inf") if expires is None else expires - wall
-        # If the server's clock is behind, its tokens look expired. Rely on the server to reject them instead.
-        self._expires = now + life * (1 - TOKEN_RENEWAL_SHARE) if life > 0 else float("inf")
+        if expires is not None and expires > wall:
+            self._expires = now + (expires - wall) * (1 - TOKEN_RENEWAL_SHARE)
+        else:
+            # If the server's clock is behind, its tokens look expired. Rely on the server to reject them instead.
+            self._expires = float("inf")
 
     def not_enabled(self) -> None:
         """Record that authentication is disabled, and send no token until the server requires one."""
@@ -107,9 +116,15 @@ def jwt_expiry(token: str) -> float | None:
     parts = token.split(".")
     if len(parts) != 3:
         return None
+
+    _header, payload, _signature = parts
+    padding = "=" * (-len(payload) % 4)
     try:
-        claims = json.loads(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
+        claims = json.loads(base64.urlsafe_b64decode(payload + padding))
     except (binascii.Error, ValueError):
         return None
-    expires = claims.get("exp") if isinstance(claims, dict) else None
+    if not isinstance(claims, dict):
+        return None
+
+    expires = claims.get("exp")
     return float(expires) if isinstance(expires, (int, float)) else None

@@ -10,12 +10,12 @@ from coord._client.client import AsyncClient
 from coord._client.default_client import blocking
 from coord._client.default_client.proxy import AsyncDefaultClient
 from coord._client.default_client.settings import (
-    DefaultClientChoice,
-    chosen_client,
-    client_choices,
+    DefaultOverride,
     loop_clients,
     merged,
-    newest_choice,
+    newest_override,
+    overrides,
+    overriding_client,
     temporary_servers,
 )
 from coord._core.misuse import async_context_manager
@@ -50,14 +50,17 @@ def default_client() -> AsyncClient:
         ForkedError: If the client would connect to a server that is embedded in the parent process.
     """
     loop = _running_loop()
-    client: AsyncClient | None = chosen_client(loop)
+    client: AsyncClient | None = overriding_client(loop)
     if client is not None:
         return client
-    choice = newest_choice()
-    client = loop_clients.get(loop, {}).get(choice)
+
+    # A loop has one client for each override whose settings it has used, and one (under None) for `configure`.
+    override = newest_override()
+    client = loop_clients.get(loop, {}).get(override)
     if client is None or client.closed:
         discard_ended_loops()
-        client = loop_clients.setdefault(loop, {})[choice] = AsyncClient(**blocking.shared_settings())
+        client = AsyncClient(**blocking.shared_settings())
+        loop_clients.setdefault(loop, {})[override] = client
     return client
 
 
@@ -68,8 +71,8 @@ def discard_ended_loops() -> None:
     """
     for loop in live_keys(loop_clients):
         if loop.is_closed():
-            for left in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
-                left._core.closed = True  # suppresses the unclosed-client warning
+            for client in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
+                client._core.closed = True  # suppresses the unclosed-client warning
 
 
 def _mark_closed_at_exit() -> None:
@@ -93,11 +96,13 @@ def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
     Raises:
         RuntimeError: If no event loop is running.
     """
-    choice = DefaultClientChoice(client, _running_loop(), blocking.publish)
-    for older in client_choices.copy():
-        if older.loop is not None and older.loop.is_closed() and older.companion is None:
-            older.__exit__()  # otherwise an application that creates many loops would leak their clients
-    return choice
+    override = DefaultOverride(client, _running_loop(), blocking.publish)
+
+    # End the overrides of closed loops, or an application that creates many loops would leak their clients.
+    for older in overrides.copy():
+        if older.loop is not None and older.loop.is_closed() and older.blocking_client is None:
+            older.__exit__()
+    return override
 
 
 @async_context_manager
@@ -125,18 +130,26 @@ class _BoundOnFirstUse:
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 
     def __call__(self) -> AsyncClient:
-        if client_choices or temporary_servers:
+        if overrides or temporary_servers:
             return default_client()
-        loop, bound = _running_loop(), self._bound
-        if bound is None or bound[0] is not loop:
-            bound = self._bound = loop, default_client()
-        return bound[1]
+
+        loop = _running_loop()
+        if self._bound is not None:
+            bound_loop, client = self._bound
+            if bound_loop is loop:
+                return client
+
+        client = default_client()
+        self._bound = (loop, client)  # one attribute, because loops in other threads may use the same object
+        return client
 
 
 def default_or_later() -> AsyncClient | AsyncDefaultClient:
     """Return the default client or, if there is none yet, a proxy that resolves it on first use."""
     loop = asyncio._get_running_loop()
-    # A running loop does not mean that the settings are known: uvicorn imports the application in it.
-    client = loop_clients.get(loop, {}).get(None) if loop else None
-    is_known = loop and (client_choices or (client and not client.closed))
-    return default_client() if is_known else AsyncDefaultClient(_BoundOnFirstUse())
+    if loop is not None:
+        # A running loop does not mean that the settings are known: uvicorn imports the application in it.
+        client = loop_clients.get(loop, {}).get(None)
+        if overrides or (client and not client.closed):
+            return default_client()
+    return AsyncDefaultClient(_BoundOnFirstUse())

@@ -1,23 +1,41 @@
-"""The default blocking client, used by the top-level `coord` functions."""
+"""The default blocking client, used by the top-level `coord` functions, and the settings of all default clients.
+
+`default_client` returns the first of these that applies:
+
+1. The client of the newest *override*, which is a call of `use_as_default`. If that is an asyncio client, a blocking
+   client with the same settings is used instead.
+2. This module's *own client*, `_default`. It is created from the arguments of `configure`, or from the environment.
+
+A recipe is often created at import time, before any of that is known. There are three ways to bind it to a client::
+
+    recipe                                   is bound to         and uses
+    ---------------------------------------  ------------------  ----------------------------------------------------
+    created while there is a default client  the client          that client, always
+    created before that                      _BoundOnFirstUse    the default client at its first use; during an
+                                                                 override or a temporary_server, the current one
+    a decorator, such as @coord.once(…)      default             whichever client is the default at each call
+
+`default_or_later` decides between the first two. The state that `aio` shares with this module is in `settings`.
+"""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, cast
 
 from coord._client._blocking.client import Client
 from coord._client._blocking.default_client.proxy import DefaultClient
 from coord._client.default_client import inheritance
 from coord._client.default_client.settings import (
-    DefaultClientChoice,
-    chosen_client,
-    client_choices,
+    DefaultOverride,
     configured,
     loop_clients,
     merged,
-    newest_choice,
+    newest_override,
+    overrides,
+    overriding_client,
     same_keys,
     settings_of,
     shared_url,
@@ -38,7 +56,7 @@ connect = Client
 """Create a client: ``with coord.connect() as client``."""
 
 _lock = threading.RLock()  # reentrant, since a signal handler may interrupt `default_client` and call it again
-_default: Client | None = None
+_default: Client | None = None  # the own client
 _in_use = False  # whether `_default` was handed out; until then, `configure` may replace it
 
 
@@ -71,17 +89,25 @@ def configure(
         settings = merged(configured, url=url, namespace=namespace, user=user, password=password, tls=tls)
         if timeout is not DEFAULT:
             settings["timeout"] = timeout_seconds(timeout, None)
+
+        # Repeating the current settings is allowed at any time. Changing them is not.
         used = clients_in_use()
-        if settings == (merged(configured) if used else configured):
+        current = merged(configured) if used else configured
+        if settings == current:
             return
         if used:
             raise already_in_use(used[0])
         if b"\0" in settings["namespace"]:
             raise UsageError("the namespace of the default client must not contain a null byte")
+
         if _default is not None:
             _default.close()
-        # Without a URL, defer validation: `manage.py collectstatic` runs with no server configured.
-        _default, _in_use = Client(**settings) if "url" in settings else None, False
+        if "url" in settings:
+            _default = Client(**settings)
+        else:
+            _default = None  # defer validation: `manage.py collectstatic` runs with no server configured
+        _in_use = False
+
         configured.clear()
         configured.update(settings)
         publish()
@@ -89,48 +115,58 @@ def configure(
 
 @contextmanager
 def temporary_server(url: str) -> Iterator[None]:
-    """Set the default clients aside and configure new ones for `url`, until the block ends.
+    """Replace the default clients with new ones for `url` until the block ends, and then restore them.
 
     Unlike with `use_as_default`, a call to `configure` in the block takes effect.
     """
     with _lock:
-        settings = dict(configured)
-        previous = _swap_default(None, False)
-        _move_loop_clients(None, aside := object())
+        saved_settings = dict(configured)
+        saved_client, was_in_use = _swap_default(None, in_use=False)
+        saved_key = object()  # under any key but None, a loop's client is not its default
+        _move_loop_clients(old_key=None, new_key=saved_key)
         temporary_servers.append(url)
+
     try:
         configure(url)
         yield
     finally:
         with _lock:
-            temporary, _ = _swap_default(*previous)
-            _move_loop_clients(None, object())  # they are discarded when their loops have ended
-            _move_loop_clients(aside, None)
+            temporary, _ = _swap_default(saved_client, in_use=was_in_use)
+            _move_loop_clients(old_key=None, new_key=object())  # they are discarded when their loops have ended
+            _move_loop_clients(old_key=saved_key, new_key=None)
             temporary_servers.remove(url)
+
             configured.clear()
-            configured.update(settings)
+            configured.update(saved_settings)
             publish()
+
         if temporary is not None:
             temporary.close()
 
 
-def _swap_default(client: Client | None, in_use: bool) -> tuple[Client | None, bool]:
+def _swap_default(client: Client | None, *, in_use: bool) -> tuple[Client | None, bool]:
+    """Replace the own client. Return the previous one, and whether it was in use."""
     global _default, _in_use
-    previous = _default, _in_use
-    _default, _in_use = client, in_use
+    previous = (_default, _in_use)
+    _default = client
+    _in_use = in_use
     return previous
 
 
-def _move_loop_clients(old_key: object, new_key: object) -> None:
+def _move_loop_clients(*, old_key: object, new_key: object) -> None:
+    """In every event loop's entry of `loop_clients`, store the client of `old_key` under `new_key` instead."""
     for loop in live_keys(loop_clients):
-        if old_key in (clients := loop_clients.get(loop, {})):
+        clients = loop_clients.get(loop, {})
+        if old_key in clients:
             clients[new_key] = clients.pop(old_key)
 
 
 def clients_in_use() -> list[Any]:
     """Return the open default clients that were created from `configure` or the environment."""
-    loops = [loop_clients.get(loop, {}).get(None) for loop in live_keys(loop_clients) if not loop.is_closed()]
-    return [each for each in (_default if _in_use else None, *loops) if each is not None and each._core.unclosed]
+    clients = [loop_clients.get(loop, {}).get(None) for loop in live_keys(loop_clients) if not loop.is_closed()]
+    if _in_use:
+        clients.insert(0, _default)
+    return [client for client in clients if client is not None and client._core.unclosed]
 
 
 def already_in_use(client: object) -> UsageError:
@@ -153,36 +189,52 @@ def default_client() -> Client:
     """
     global _in_use
     with _lock:
-        if choice := newest_choice():
-            return _blocking_client(choice)
+        if override := newest_override():
+            return _blocking_client(override)
+
         client = _own_client()
         _in_use = True
         return client
 
 
 def _own_client() -> Client:
+    """Return this module's own client, and create it if there is no open one."""
     global _default
     current = _default
     if current is not None and not current.closed:
         return current
+
     created = Client(**configured)
     if _default is not None and _default is not current:
         created.close()  # a signal handler created one concurrently and may hold locks through it
         return _default
+
     _default = created
     if is_embedded(configured.get("url")):
         publish()  # the new server has a different socket
     return created
 
 
-def _blocking_client(choice: DefaultClientChoice[Any]) -> Client:
-    client: Client | None = choice.client if choice.loop is None else choice.companion
-    if client is not None and (choice.loop is None or not client.closed):
+def _blocking_client(override: DefaultOverride[Any]) -> Client:
+    """Return the client that blocking code uses during an override."""
+    if override.loop is None:
+        return cast(Client, override.client)
+
+    # The override is for asyncio, so blocking code needs a client of its own.
+    client: Client | None = override.blocking_client
+    if client is not None and not client.closed:
         return client
-    for client in (chosen_client(), _default if _in_use else None):
-        if client is not None and not client.closed and same_keys(client, choice.client):
+
+    # Prefer one that blocking code already uses, if it has the same server and namespace.
+    candidates: list[Client | None] = [overriding_client()]
+    if _in_use:
+        candidates.append(_default)
+    for client in candidates:
+        if client is not None and not client.closed and same_keys(client, override.client):
             return client
-    client = choice.companion = Client(**shared_settings())
+
+    client = Client(**shared_settings())
+    override.blocking_client = client
     return client
 
 
@@ -193,12 +245,13 @@ def shared_settings() -> dict[str, Any]:
         ForkedError: If the server is embedded in the parent process.
     """
     with _lock:
-        if choice := newest_choice():
-            client = choice.client
+        if override := newest_override():
+            client = override.client
         elif is_embedded(configured.get("url") or endpoints_from_environment()):
             client = _own_client()  # connecting to the same URL would start a second server
         else:
             return dict(configured)
+
     client._server_address.check_process()
     return settings_of(client)
 
@@ -216,7 +269,7 @@ def use_as_default(client: Client) -> AbstractContextManager[Client]:
         ...     coord.counter("visits").add()
         1
     """
-    return DefaultClientChoice(client, None, publish)
+    return DefaultOverride(client, loop=None, changed=publish)
 
 
 @context_manager
@@ -237,7 +290,9 @@ def connect_as_default(url: str | None = None, *, namespace: str | None = None) 
 
 def check_replaceable(client: object) -> None:
     """Raise `UsageError` if an implicit default client is in use and does not share locks with `client`."""
-    for other in () if client_choices else clients_in_use():
+    if overrides:
+        return
+    for other in clients_in_use():
         if not same_keys(client, other):
             raise already_in_use(other)
 
@@ -245,31 +300,43 @@ def check_replaceable(client: object) -> None:
 def publish() -> None:
     """Pass the current settings on to future child processes."""
     with _lock:
-        if choice := newest_choice():
-            inheritance.export(settings_of(choice.client)["url"], choice.client.namespace)
+        if override := newest_override():
+            inheritance.export(settings_of(override.client)["url"], override.client.namespace)
+        elif "url" in configured:
+            inheritance.export(shared_url(_default), configured.get("namespace"))
         else:
-            inheritance.export(shared_url(_default) if "url" in configured else None, configured.get("namespace"))
+            inheritance.export(None, configured.get("namespace"))
     _handover.install()
 
 
 def _settings_for_children() -> dict[str, Any]:
-    if choice := newest_choice():
-        return settings_of(choice.client)
-    return settings_of(_default) if is_embedded(configured.get("url")) else dict(configured)
+    """Return the settings that a new `multiprocessing` worker passes to `_adopt`."""
+    if override := newest_override():
+        return settings_of(override.client)
+    if is_embedded(configured.get("url")):
+        return settings_of(_default)  # with the server's socket: the configured URL would start a second server
+    return dict(configured)
 
 
 def _adopt(settings: dict[str, Any]) -> inheritance.Handover:
     """Apply the parent's settings in a worker. Importing the main module there may have configured or used coord."""
     if settings.get("password") is inheritance.missing_password and "password" in configured:
         settings["password"] = configured["password"]
-    wanted = settings.get("url") or endpoints_from_environment()
+
+    wanted_url = settings.get("url") or endpoints_from_environment()
     used = clients_in_use()
     if not used:
         configure(**settings)
+        return _handover
+
+    # It is too late to change the settings, so they must already be the parent's.
     for client in used:
         folder = client._server_address.folder
-        namespace = settings.get("namespace", client.namespace) or (folder.namespace if folder else b"")
-        if not same_server(wanted or shared_url(client), shared_url(client)) or namespace != client.namespace:
+        wanted_namespace = settings.get("namespace", client.namespace)
+        if not wanted_namespace:
+            wanted_namespace = folder.namespace if folder else b""
+        is_same_server = same_server(wanted_url or shared_url(client), shared_url(client))
+        if not is_same_server or wanted_namespace != client.namespace:
             raise already_in_use(client)
     return _handover
 
@@ -278,6 +345,7 @@ _handover = inheritance.Handover(_settings_for_children, _adopt)
 
 
 default = DefaultClient(default_client)
+"""The recipes of whichever client is the default at the time of each call."""
 
 
 class _BoundOnFirstUse:
@@ -286,20 +354,32 @@ class _BoundOnFirstUse:
     _bound: Client | None = None
 
     def __call__(self) -> Client:
-        if client_choices or temporary_servers:  # the object can outlive a test's or a lifespan's client
+        if overrides or temporary_servers:  # the object can outlive a test's or a lifespan's client
             return default_client()
-        self._bound = self._bound or default_client()
+
+        if self._bound is None:
+            self._bound = default_client()
         return self._bound
 
 
 def default_or_later() -> Client | DefaultClient:
     """Return the default client or, if there is none yet, a proxy that resolves it on first use."""
-    is_known = client_choices or (_in_use and _default and not _default.closed)
-    return default_client() if is_known else DefaultClient(_BoundOnFirstUse())
+    if overrides or (_in_use and _default and not _default.closed):
+        return default_client()
+    return DefaultClient(_BoundOnFirstUse())
 
 
 def _close_default() -> None:
-    for client in (*(each.client if each.loop is None else each.companion for each in client_choices), _default):
+    """Close the blocking clients of all overrides, and then the own client."""
+    clients = []
+    for override in overrides:
+        if override.loop is None:
+            clients.append(override.client)
+        else:
+            clients.append(override.blocking_client)
+    clients.append(_default)
+
+    for client in clients:
         if client is not None and client._core.unclosed:  # a forked child does not close clients that it never used
             client.close()
 

@@ -22,23 +22,29 @@ _exported: Final[dict[str, tuple[str | None, str]]] = {}
 def export(url: str | None, namespace: bytes | None) -> None:
     """Set the variables. None restores the original value. The URL must not contain a password."""
     _set("COORD_NAMESPACE", None if namespace is None else os.fsdecode(namespace))
+
+    # Restore the original values first, so that `url` is compared with the application's own environment.
     for name in ("COORD_ENDPOINTS", *CREDENTIAL_VARIABLES):
         _set(name, None)
     original = endpoints_from_environment()
-    # The original value may contain credentials, or cause etcdctl's credentials to be used.
+
+    # Keep an original value for the same server. It may contain credentials, or cause etcdctl's to be used.
     if url is not None and not same_server(url, original):
         _set("COORD_ENDPOINTS", url)
-        for name in CREDENTIAL_VARIABLES if original else ():  # they are for the original cluster
-            _set(name, "")
+        if original:
+            for name in CREDENTIAL_VARIABLES:  # they are for the original cluster
+                _set(name, "")
 
 
 def _set(name: str, value: str | None) -> None:
+    """Undo our earlier change of a variable. Then set it to `value`, unless that is None."""
     original, ours = _exported.pop(name, (None, None))
     if ours is not None and os.environ.get(name) == ours:  # otherwise the application has since changed it
         if original is None:
             del os.environ[name]
         else:
             os.environ[name] = original
+
     if value is not None and value != os.environ.get(name, ""):
         _exported[name] = os.environ.get(name), value
         os.environ[name] = value
@@ -48,7 +54,8 @@ class Handover:
     """Calls ``adopt(settings())`` in each worker that `multiprocessing` starts, before its target is unpickled."""
 
     def __init__(self, settings: Callable[[], dict[str, Any]], adopt: Callable[[dict[str, Any]], Handover]) -> None:
-        self._settings, self._adopt = settings, adopt
+        self._settings = settings
+        self._adopt = adopt
 
     def install(self) -> None:
         """Attach this object to the current process."""

@@ -16,16 +16,19 @@ configured: Final[dict[str, Any]] = {}
 """The arguments passed to `coord.configure`, used to create default clients. Empty if it was never called."""
 
 loop_clients: Final[weakref.WeakKeyDictionary[Any, dict[object, Any]]] = weakref.WeakKeyDictionary()
-"""The default clients created by `coord.aio`, keyed by event loop and by the choice (if any) they were derived from."""
+"""The default clients created by `coord.aio`, by event loop and then by the source of their settings.
 
-client_choices: Final[list[DefaultClientChoice[Any]]] = []
-"""The blocking and asyncio clients passed to `use_as_default`, newest last."""
+That source is an override, or None for `configured`.
+"""
+
+overrides: Final[list[DefaultOverride[Any]]] = []
+"""The calls of `use_as_default` that are in effect, blocking and asyncio, newest last."""
 
 temporary_servers: Final[list[str]] = []
 """The URLs of the `temporary_server` blocks that are running."""
 
 
-class DefaultClientChoice(Checked, Generic[C]):
+class DefaultOverride(Checked, Generic[C]):
     """The result of `use_as_default`: makes a client the default until the ``with`` block ends.
 
     Without a ``with`` block, the client remains the default. This rules out a generator, which would be closed as soon
@@ -34,15 +37,16 @@ class DefaultClientChoice(Checked, Generic[C]):
     Attributes:
         client: The client.
         loop: The event loop for which an asyncio client is the default; None for a blocking client.
-        companion: The blocking client created with an asyncio client's settings. Closed on exit.
+        blocking_client: The client that was created for blocking code, if `client` is for asyncio. Closed on exit.
     """
 
     def __init__(self, client: C, loop: Any, changed: Callable[[], None]) -> None:
         self.client = client
         self.loop = loop
-        self.companion: Any = None
+        self.blocking_client: Any = None
         self._changed = changed
-        client_choices.append(self)
+
+        overrides.append(self)
         try:
             changed()
         except BaseException:
@@ -53,21 +57,24 @@ class DefaultClientChoice(Checked, Generic[C]):
         return self.client
 
     def __exit__(self, *_: object) -> None:
-        if self in client_choices:
-            client_choices.remove(self)
+        if self in overrides:
+            overrides.remove(self)
             self._changed()
-            if self.companion is not None:
-                self.companion.close()
+            if self.blocking_client is not None:
+                self.blocking_client.close()
 
 
-def newest_choice() -> DefaultClientChoice[Any] | None:
-    """Return the choice that determines the application's server and namespace, if any."""
-    return next(reversed(client_choices), None)
+def newest_override() -> DefaultOverride[Any] | None:
+    """Return the override that determines the application's server and namespace, if any."""
+    return next(reversed(overrides), None)
 
 
-def chosen_client(loop: Any = None) -> Any:
+def overriding_client(loop: Any = None) -> Any:
     """Return the client most recently passed to `use_as_default` for this loop or for blocking use, or None."""
-    return next((choice.client for choice in reversed(client_choices) if choice.loop is loop), None)
+    for override in reversed(overrides):
+        if override.loop is loop:
+            return override.client
+    return None
 
 
 def url_of(client: Any) -> str:
@@ -78,7 +85,9 @@ def url_of(client: Any) -> str:
 def shared_url(client: Any) -> str:
     """Return the URL to pass on to other clients and processes. A ``file://`` URL lets them use the same files."""
     folder = client._server_address.folder
-    return url_of(client) if folder is None else str(folder.url)
+    if folder is not None:
+        return str(folder.url)
+    return url_of(client)
 
 
 def settings_of(client: Any) -> dict[str, Any]:
@@ -101,8 +110,10 @@ def same_keys(one: Any, other: Any) -> bool:
 
 def merged(known: dict[str, Any], **given: Any) -> dict[str, Any]:
     """Return the current settings merged with the non-None arguments. Drop credentials if the server changes."""
-    if given.get("url") is not None and not same_server(given["url"], known.get("url") or endpoints_from_environment()):
+    url = given.get("url")
+    if url is not None and not same_server(url, known.get("url") or endpoints_from_environment()):
         known = {name: known[name] for name in ("namespace", "timeout") if name in known}
+
     settings = {"namespace": namespace_from_environment(), **known}
     settings |= {name: value for name, value in given.items() if value is not None}
     return settings | {"namespace": to_bytes(settings["namespace"])}

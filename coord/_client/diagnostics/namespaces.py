@@ -23,22 +23,27 @@ RECIPE_KEY: Final = re.compile(
 
 async def find_namespaces(backend: Backend, limit: int, deadline: float | None) -> tuple[list[str], bool]:
     """Return the namespaces among up to `limit` keys, relative to the client's own, and whether that was all keys."""
-    found: set[bytes] = set()
+    namespaces: set[bytes] = set()
     complete = True
     for start, end in unreserved_ranges():
-        position, more = start, True
+        position = start
+        more = True
         while more and limit > 0:
+            request = Get(position, end, limit=min(PAGE, limit), keys_only=True)
             try:
-                page = await backend.range(
-                    Get(position, end, limit=min(PAGE, limit), keys_only=True), deadline=deadline
-                )
+                page = await backend.range(request, deadline=deadline)
             except PermissionDenied:
                 break
+
             for item in page.items:
                 position = item.key + b"\0"
                 if match := RECIPE_KEY.search(item.key):
-                    found.add(namespace := item.key[: match.start()])
+                    namespace = item.key[: match.start()]
+                    namespaces.add(namespace)
                     position = prefix_end(namespace + ROOT)  # a long queue must not use up the limit
-            more, limit = page.more, limit - len(page.items)
-        complete = complete and not more
-    return sorted(map(as_text, found)), complete
+            more = page.more
+            limit -= len(page.items)
+
+        if more:
+            complete = False
+    return sorted(map(as_text, namespaces)), complete

@@ -35,12 +35,13 @@ async def async_replay(
         max_revisions = REVISIONS_FOR_ALL if scope.name is None else REVISIONS_FOR_ONE
     if max_revisions is not None:
         check_int(max_revisions, "max_revisions", minimum=1)
+
     for _ in range(ATTEMPTS - 1):
         try:
-            return await _async_attempt(connection, scope, max_revisions, back_to, on_progress)
+            return await _async_attempt(connection, scope, max_revisions, back_to=back_to, on_progress=on_progress)
         except (Compacted, Unavailable):  # the store was compacted, or the stream broke, during the replay
             continue
-    return await _async_attempt(connection, scope, max_revisions, back_to, on_progress)
+    return await _async_attempt(connection, scope, max_revisions, back_to=back_to, on_progress=on_progress)
 
 
 async def _async_attempt(
@@ -50,8 +51,13 @@ async def _async_attempt(
     back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
+    """Replay the history once."""
     current = await run_async(scope.open())
-    wanted = 1 if max_revisions is None else max(1, current - max_revisions)  # revision 1 is the empty store
+
+    # Find the revision after which the replay starts.
+    wanted = 1  # the empty store
+    if max_revisions is not None:
+        wanted = max(1, current - max_revisions)
     if back_to is not None:
         wanted = await run_async(_revision_before(scope, back_to, wanted, current))
     after = await run_async(scope.oldest_readable(wanted, current))
@@ -63,15 +69,29 @@ async def _async_attempt(
     report(after)
     decoding, present = await run_async(scope.restore(after))
     times = await run_async(scope.times(after, current))
-    backlog = AsyncBacklog(connection, scope.namespace, after, current, timeout_seconds(scope.timeout, None))
-    events = decoding.decode(await backlog.read(scope.ranges, report), times.causes)
+    silence = timeout_seconds(scope.timeout, None)
+    backlog = AsyncBacklog(connection, scope.namespace, after=after, until=current, silence=silence)
+    changes = await backlog.read(scope.ranges, report)
+    events = decoding.decode(changes, times.causes)
     report(current)
-    begins: HistoryStart = "compaction" if after > wanted else "start" if after == 1 else "limit"
-    return scope.history(present + events, times, after, current, begins)
+
+    begins: HistoryStart
+    if after > wanted:
+        begins = "compaction"
+    elif after == 1:
+        begins = "start"
+    else:
+        begins = "limit"
+    return scope.history(present + events, times, after=after, revision=current, begins=begins)
 
 
 async def _revision_before(scope: Scope, time: float, revision: int, current: int) -> int:
     """Go back from `revision` in growing steps, to one that is older than `time` or has no time."""
-    while revision > 1 and (written := (await scope.times(revision, revision)).of(revision)) and written >= time:
+    while revision > 1:
+        times = await scope.times(revision, revision)
+        written_at = times.of(revision)
+        is_recent = written_at and written_at >= time
+        if not is_recent:
+            break
         revision = max(1, revision - (current - revision + 1) // 2)
     return revision

@@ -75,7 +75,9 @@ class EventHistory:
         start = f"The history begins at revision {self.first_revision:,}, {_REASONS[self.begins]}."
         if self.first_time is not None:
             return f"{start} It is dated from {format_time(self.first_time)}."
-        return start if self.has_times else f"{start} This server records no times."
+        if not self.has_times:
+            return f"{start} This server records no times."
+        return start
 
     def extended(self, part: EventHistory, *, limit: int | None = None) -> EventHistory:
         """Append the next part from `Client.follow_history`, and keep at most the newest `limit` events."""
@@ -90,10 +92,16 @@ class EventHistory:
         )
         if limit is None or len(events) <= limit:
             return whole
-        cut = len(events) - limit
-        dropped = events[cut - 1]
-        whole = replace(whole, first_revision=dropped.revision + 1, first_time=dropped.server_time or whole.first_time)
-        return replace(whole, events=events[cut:], begins="limit")
+
+        excess = len(events) - limit
+        last_dropped = events[excess - 1]
+        return replace(
+            whole,
+            events=events[excess:],
+            first_revision=last_dropped.revision + 1,
+            begins="limit",
+            first_time=last_dropped.server_time or whole.first_time,
+        )
 
     def select(
         self, *, name: str | None = None, since: float | None = None, until: float | None = None, text: str = ""
@@ -112,23 +120,29 @@ class EventHistory:
         """
         events = self.events
         if name is not None:
-            events = tuple(each for each in events if _is_gap(each) or each.name.rstrip("/") == name.rstrip("/"))
+            events = tuple(event for event in events if _is_gap(event) or event.name.rstrip("/") == name.rstrip("/"))
+
         if since is not None or until is not None:
             if not self.has_times:
                 raise UsageError("a time range needs the times of revisions, which this server does not record")
-            start, end = -math.inf if since is None else since, math.inf if until is None else until
+            start = -math.inf if since is None else since
+            end = math.inf if until is None else until
             tenures = replace(self, events=events).tenures()
-            present = {_identity(each.requested) for each in tenures if self._overlaps(each, start, end)}
-            events = tuple(each for each in events if _is_within(each, start, end) or _identity(each) in present)
+            present = {_identity(tenure.requested) for tenure in tenures if self._overlaps(tenure, start, end)}
+            events = tuple(event for event in events if _is_within(event, start, end) or _identity(event) in present)
+
         if text:
-            events = tuple(each for each in events if _is_gap(each) or text.casefold() in _searchable(each))
+            events = tuple(event for event in events if _is_gap(event) or text.casefold() in _searchable(event))
         return replace(self, events=events)
 
     def _overlaps(self, tenure: Tenure, start: float, end: float) -> bool:
+        """Return whether a tenure is known to overlap the range of time."""
         began = tenure.requested.server_time or self.first_time
         ended = math.inf if tenure.ended is None else tenure.ended.server_time
+        if began is None or ended is None:
+            return False
         # If a clock stepped back, the end has the earlier time.
-        return began is not None and ended is not None and min(began, ended) <= end and max(began, ended) >= start
+        return min(began, ended) <= end and max(began, ended) >= start
 
     def tenures(self) -> list[Tenure]:
         """Return the holders and waiters of all locks and elections, in order of arrival."""
@@ -145,14 +159,20 @@ class EventHistory:
                     end(identity, event)
             if event.kind not in CONTENDED:
                 continue
+
             identity = _identity(event)
-            if event.action in ENDINGS or event.action == "adopted":
-                end(identity, event)
             if event.action in ENDINGS:
+                end(identity, event)
                 continue
+            if event.action == "adopted":  # a handover, which also begins the next tenure
+                end(identity, event)
+
             if identity not in current:
                 current[identity] = len(tenures)
-                tenures.append(Tenure(event.kind, event.name, event.who, event.fence, event))
+                tenures.append(
+                    Tenure(kind=event.kind, name=event.name, who=event.who, fence=event.fence, requested=event)
+                )
+
             tenure = tenures[current[identity]]
             if tenure.acquired is None and event.action not in ("requested", "waiting"):
                 tenures[current[identity]] = replace(tenure, who=event.who, acquired=event)

@@ -31,7 +31,9 @@ class Times:
         self.enabled |= page.enabled
         self._revisions += page.revisions
         self._times += page.times
-        self.causes |= {at: _CAUSES[cause] for at, cause in zip(page.revisions, page.causes, strict=True) if cause}
+        for revision, cause in zip(page.revisions, page.causes, strict=True):
+            if cause:
+                self.causes[revision] = _CAUSES[cause]
 
     def of(self, revision: int) -> float | None:
         """Return the time of a revision, or None if it has none."""

@@ -26,14 +26,16 @@ STREAM_WINDOW: Final = 8 << 20
 _CONNECTION_CREDIT: Final = 1 << 30
 """Bytes received across all streams before the connection window is replenished."""
 
-
+_SETTINGS: Final = b"".join(
+    (
+        frames.SETTING.pack(frames.ENABLE_PUSH, 0),
+        frames.SETTING.pack(frames.INITIAL_WINDOW_SIZE, STREAM_WINDOW),
+    )
+)
 _PREFACE: Final = b"".join(
     (
         frames.PREFACE,
-        frames.frame(
-            *(frames.SETTINGS, 0, 0),
-            frames.SETTING.pack(frames.ENABLE_PUSH, 0) + frames.SETTING.pack(frames.INITIAL_WINDOW_SIZE, STREAM_WINDOW),
-        ),
+        frames.frame(frames.SETTINGS, 0, 0, _SETTINGS),
         frames.frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(frames.WINDOW_MAX - frames.DEFAULT_WINDOW)),
     )
 )
@@ -43,6 +45,8 @@ _PING: Final = frames.frame(frames.PING, 0, 0, b"are you?")
 _EMPTY_TABLE: Final = b"\x20"
 """Prefix of the first header block. Sets the HPACK table size to 0, as servers with a small table require."""
 
+_PRIORITY_BYTES: Final = 5  # the stream dependency and the weight, in a HEADERS frame
+_TLS_ALERT: Final = b"\x15\x03"  # how the record begins
 _EMPTY: Final = memoryview(b"")
 _NO_STATUS: Final = Status(statuses.INTERNAL, "the response ended without a status")
 
@@ -119,6 +123,7 @@ class UnaryCall:
         """Return the result of a call that ended with `status`."""
         if status.code:
             return status
+
         whole = b"".join(self.parts)
         if len(whole) < PREFIX_BYTES:
             return Status(statuses.INTERNAL, "the response has no message")
@@ -155,17 +160,23 @@ class StreamCall(UnaryCall):
         self._size += len(data)
         if self._size < self._needed:
             return
-        whole, position, self._needed = b"".join(self.parts), 0, PREFIX_BYTES
+
+        whole = b"".join(self.parts)
+        position = 0
+        self._needed = PREFIX_BYTES
         while self._size - position >= PREFIX_BYTES:
             compressed, size = PREFIX.unpack_from(whole, position)
             if compressed:
                 raise ProtocolError("the server sent a compressed message")
-            begin, end = position + PREFIX_BYTES, position + PREFIX_BYTES + size
+            begin = position + PREFIX_BYTES
+            end = begin + size
             if end > self._size:
                 self._needed = end - position
                 break
             self.messages.append(whole[begin:end])
             position = end
+
+        # Keep the incomplete message at the end, if any.
         self.parts = [whole[position:]]
         self._size -= position
 
@@ -197,13 +208,19 @@ class Exchange(Generic[C]):
         self.exhausted = False
         self._next_id = 1
         self._max_streams = frames.ID_MASK  # until the server advertises a limit
+
         # Both queues are ordered dicts, because finding the first key of a dict takes longer with each removal.
         self._queue: OrderedDict[C, tuple[bytes, bytes | None]] = OrderedDict()  # calls waiting for a free stream
         self._blocked: OrderedDict[C, None] = OrderedDict()  # calls waiting for the connection's window
         self._outgoing: list[bytes] = []
         self._unsent: dict[int, C] = {}  # open-ended streams, and calls with a partially sent request
-        self._window = self._window_of_stream = frames.DEFAULT_WINDOW
+
+        # Flow control.
+        self._window = frames.DEFAULT_WINDOW  # bytes that may still be sent on the connection
+        self._window_of_stream = frames.DEFAULT_WINDOW  # the send window with which a stream begins
         self._received = 0  # data bytes received since the last connection window update
+
+        # Parsing.
         self._rest = b""  # an incomplete frame
         self._decoder: Decoder[Status | None] = Decoder(_read_headers)
         self._header_block = b""  # header block that continues in the next frame
@@ -224,6 +241,7 @@ class Exchange(Generic[C]):
             call.answer = error_mapping.NOT_TAKEN
             call.answered()
             return b""
+
         if len(self.calls) < self._max_streams:
             self._begin(call, headers, message)
         else:
@@ -263,25 +281,30 @@ class Exchange(Generic[C]):
         """
         if self._rest:
             data = self._rest + data
-        # A TLS alert, or Go's error message.
-        if not self.established and (data.startswith(b"\x15\x03") or b"HTTPS server" in data):
+        # A server that expects TLS responds with an alert, or with Go's error message.
+        if not self.established and (data.startswith(_TLS_ALERT) or b"HTTPS server" in data):
             raise ProtocolError("the server expects TLS; use https:// instead of http://")
-        position, size = 0, len(data)
+
+        position = 0
+        size = len(data)
         while size - position >= FRAME_BYTES:
-            high, low, kind, flags, stream_id = HEAD.unpack_from(data, position)
+            length_high, length_low, kind, flags, stream_id = HEAD.unpack_from(data, position)
             begin = position + FRAME_BYTES
-            end = begin + (high << 8 | low)
+            end = begin + (length_high << 8 | length_low)
+            # A server's first frame is always SETTINGS.
             if end - begin > PAYLOAD_MAX or not (self.established or kind == frames.SETTINGS):
                 raise ProtocolError("the server does not speak HTTP/2")
             if end > size:
                 break
             position = end
+
             if kind == DATA:
                 self._receive_data(stream_id, flags, data[begin:end])
             elif kind == HEADERS or kind == frames.CONTINUATION:
                 self._receive_headers(stream_id, kind, flags, data[begin:end])
             else:
                 self._receive_control(stream_id, kind, flags, data[begin:end])
+
         self._rest = data[position:]
         return self._flush()
 
@@ -298,28 +321,37 @@ class Exchange(Generic[C]):
     @property
     def closed(self) -> str:
         """Return the error message for a connection closed by the server."""
-        return "the connection was closed" + ("" if self.established else f" immediately; {self._likely_mistake}")
+        if self.established:
+            return "the connection was closed"
+        return f"the connection was closed immediately; {self._likely_mistake}"
 
     _likely_mistake = "does the server expect https://?"
 
     # --- sending
 
     def _begin(self, call: C, headers: bytes, message: bytes | None) -> None:
-        stream_id = call.stream_id = self._next_id
-        self._next_id = stream_id + 2
-        self.exhausted = self.exhausted or self._next_id > frames.ID_MASK
+        """Open a stream for a call, and send as much of its first message as flow control allows."""
+        stream_id = self._next_id
+        call.stream_id = stream_id
+        self._next_id = stream_id + 2  # a client's streams have odd IDs
+        if self._next_id > frames.ID_MASK:
+            self.exhausted = True
         self.calls[stream_id] = call
         if stream_id == 1:
             headers = _EMPTY_TABLE + headers
+
         if message is not None:
+            # Most requests need one frame for the headers and one for the message.
             size = len(message) + PREFIX_BYTES
-            fits = size <= self._window and size <= self._window_of_stream and size <= PAYLOAD_MAX >= len(headers)
-            if fits and not call.open_ended:
+            fits_windows = size <= self._window and size <= self._window_of_stream
+            fits_frames = size <= PAYLOAD_MAX and len(headers) <= PAYLOAD_MAX
+            if fits_windows and fits_frames and not call.open_ended:
                 self._window -= size
                 call.sent = True
                 self._outgoing.append(frames.request(stream_id, headers, message))
                 return
             call.unsent = memoryview(b"".join((PREFIX.pack(0, len(message)), message, call.unsent)))
+
         call.window = self._window_of_stream
         self._outgoing.append(frames.headers(stream_id, headers))
         self._unsent[stream_id] = call
@@ -328,14 +360,18 @@ class Exchange(Generic[C]):
     def _send_unsent(self, call: C) -> None:
         """Send as much of a large request as flow control allows."""
         while call.unsent and (room := min(self._window, call.window, PAYLOAD_MAX)) > 0:
-            part, call.unsent = call.unsent[:room], call.unsent[room:]
+            part = call.unsent[:room]
+            call.unsent = call.unsent[room:]
             self._window -= len(part)
             call.window -= len(part)
             ends = not call.unsent and not call.open_ended
             self._outgoing.append(frames.frame(DATA, END_STREAM if ends else 0, call.stream_id, part))
+
         if not call.unsent and not call.open_ended:
             call.sent = True
             self._unsent.pop(call.stream_id, None)
+
+        # If the stream's own window is not used up, the rest waits for the connection's.
         if call.unsent and call.window > 0:
             self._blocked[call] = None
         else:
@@ -345,9 +381,12 @@ class Exchange(Generic[C]):
         """Return all data that can be sent now, including parts of blocked requests."""
         while self._blocked and self._window > 0:
             self._send_unsent(next(iter(self._blocked)))
+
         while self._queue and len(self.calls) < self._max_streams and not self.exhausted:
             call = next(iter(self._queue))
-            self._begin(call, *self._queue.pop(call))
+            headers, message = self._queue.pop(call)
+            self._begin(call, headers, message)
+
         outgoing = b"".join(self._outgoing)
         self._outgoing.clear()
         return outgoing
@@ -358,26 +397,32 @@ class Exchange(Generic[C]):
             del self.calls[call.stream_id]
             self._unsent.pop(call.stream_id, None)
             self._blocked.pop(call, None)
+
         if reset and call.stream_id:
             self._outgoing.append(frames.reset(call.stream_id, frames.CANCEL))
+
         call.answer = answer
         call.answered()
 
     # --- receiving
 
     def _receive_data(self, stream_id: int, flags: int, data: bytes) -> None:
+        """Pass the payload of a DATA frame to its call, and replenish the receive windows."""
         self._received += len(data)
         if self._received >= _CONNECTION_CREDIT:
             self._outgoing.append(frames.frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(self._received)))
             self._received = 0
+
         call = self.calls.get(stream_id)
-        if call is not None:
-            call.take(_without_padding(data) if flags & frames.PADDED else data)
-            call.received += len(data)
-            if flags & END_STREAM:
-                self._end(call, _NO_STATUS, reset=not call.sent)
-            elif call.received >= STREAM_WINDOW // 2:
-                self._extend_window(call)
+        if call is None:
+            return  # it has already ended
+
+        call.take(_without_padding(data) if flags & frames.PADDED else data)
+        call.received += len(data)
+        if flags & END_STREAM:
+            self._end(call, _NO_STATUS, reset=not call.sent)
+        elif call.received >= STREAM_WINDOW // 2:
+            self._extend_window(call)
 
     def _extend_window(self, call: C) -> None:
         """Replenish the stream's window, unless its reader is behind."""
@@ -387,32 +432,41 @@ class Exchange(Generic[C]):
             call.received = 0
 
     def _receive_headers(self, stream_id: int, kind: int, flags: int, block: bytes) -> None:
+        """Process a HEADERS or CONTINUATION frame, and end the call if a complete block has its status."""
         if kind == HEADERS:
             if flags & frames.PADDED:
                 block = _without_padding(block)
             if flags & frames.PRIORITISED:
-                block = block[5:]
+                block = block[_PRIORITY_BYTES:]
             self._headers_end_stream = bool(flags & END_STREAM)
         else:
             block = self._header_block + block
+
         if not flags & frames.END_HEADERS:
             if len(block) > LIST_BYTES:
                 raise ProtocolError("the response headers are too long")
             self._header_block = block
             return
+
+        # Decode it even if its call has ended, because each block may change the decoder's table.
         try:
-            found = self._decoder.decode(block)
+            status = self._decoder.decode(block)
         except BadHeaders as error:
             raise ProtocolError(f"the response headers cannot be read: {error}") from error
+
         call = self.calls.get(stream_id)
-        if call is None or (found is None and not self._headers_end_stream):
+        if call is None:
             return
-        if found is None:
-            found = _NO_STATUS
+        if status is None:
+            if not self._headers_end_stream:
+                return  # the initial headers of a response
+            status = _NO_STATUS
+
         # A server may reject a request before reading it, and a proxy sends its error page after the status.
-        self._end(call, call.result(found), reset=not (call.sent and self._headers_end_stream))
+        self._end(call, call.result(status), reset=not (call.sent and self._headers_end_stream))
 
     def _receive_control(self, stream_id: int, kind: int, flags: int, payload: bytes) -> None:
+        """Process a frame that has neither data nor headers. Unknown types are ignored."""
         try:
             if kind == frames.SETTINGS and not flags & frames.ACK:
                 self.established = True
@@ -421,22 +475,30 @@ class Exchange(Generic[C]):
             elif kind == frames.PING and not flags & frames.ACK:
                 self._outgoing.append(frames.frame(frames.PING, frames.ACK, 0, payload))
             elif kind == frames.WINDOW_UPDATE:
-                self._grow_window(stream_id, frames.NUMBER.unpack(payload)[0] & frames.ID_MASK)
+                (increment,) = frames.NUMBER.unpack(payload)
+                self._grow_window(stream_id, increment & frames.ID_MASK)
             elif kind == frames.RST_STREAM and stream_id in self.calls:
-                self._end(self.calls[stream_id], _reset_status(frames.NUMBER.unpack(payload)[0]))
+                (code,) = frames.NUMBER.unpack(payload)
+                self._end(self.calls[stream_id], _reset_status(code))
             elif kind == frames.PUSH_PROMISE:
                 raise ProtocolError("the server pushed a response although push is disabled")
             elif kind == frames.GOAWAY:
-                self.exhausted = True
-                last = frames.NUMBER.unpack_from(payload)[0] & frames.ID_MASK
-                for refused in [each for each in self.waiting if each.stream_id > last or not each.stream_id]:
-                    self._end(refused, error_mapping.NOT_TAKEN)
+                self._receive_goaway(payload)
         except struct.error as error:
             raise ProtocolError(f"a frame of type {kind} has an invalid size: {len(payload)} bytes") from error
+
+    def _receive_goaway(self, payload: bytes) -> None:
+        """Start no more calls, and end those that the server will not process, so that they can be sent again."""
+        self.exhausted = True
+        last_stream_id = frames.NUMBER.unpack_from(payload)[0] & frames.ID_MASK
+        refused = [call for call in self.waiting if call.stream_id > last_stream_id or not call.stream_id]
+        for call in refused:
+            self._end(call, error_mapping.NOT_TAKEN)
 
     def _apply_settings(self, payload: bytes) -> None:
         for name, value in frames.SETTING.iter_unpack(payload):
             if name == frames.INITIAL_WINDOW_SIZE:
+                # The change also applies to the streams that are already open.
                 for call in self._unsent.values():
                     self._grow_window(call.stream_id, value - self._window_of_stream)
                 self._window_of_stream = value
@@ -444,6 +506,7 @@ class Exchange(Generic[C]):
                 self._max_streams = value
 
     def _grow_window(self, stream_id: int, more: int) -> None:
+        """Enlarge the send window of a stream, or that of the connection if `stream_id` is 0."""
         if not stream_id:
             self._window += more
         elif (call := self._unsent.get(stream_id)) is not None:
@@ -459,6 +522,7 @@ def _reset_status(code: int) -> Status:
 
 
 def _without_padding(payload: bytes) -> bytes:
+    """Return the content of a padded frame, whose first byte is the length of the padding."""
     if not payload or payload[0] >= len(payload):
         raise ProtocolError("a frame has more padding than content")
     return payload[1 : len(payload) - payload[0]]
@@ -466,13 +530,17 @@ def _without_padding(payload: bytes) -> bytes:
 
 def _read_headers(headers: Sequence[Header]) -> Status | None:
     """Return the status in these headers, or None for initial response headers."""
-    given = dict(headers)
-    code = given.get(b"grpc-status")
+    fields = dict(headers)
+    code = fields.get(b"grpc-status")
     if code is not None:
-        text = unquote(given.get(b"grpc-message", b"").decode("latin-1"))
-        return Status(int(code) if code.isdigit() and len(code) <= 2 else statuses.UNKNOWN, text)
-    http = given.get(b":status", b"200")
-    if http == b"200" or http.startswith(b"1"):
+        text = unquote(fields.get(b"grpc-message", b"").decode("latin-1"))
+        if code.isdigit() and len(code) <= 2:
+            return Status(int(code), text)
+        return Status(statuses.UNKNOWN, text)
+
+    # An HTTP error without a gRPC status, such as a proxy's.
+    http_status = fields.get(b":status", b"200")
+    if http_status == b"200" or http_status.startswith(b"1"):
         return None
-    text = f"Received http2 header with status: {http.decode('latin-1')}"
-    return Status(_CODE_OF_HTTP_STATUS.get(http, statuses.UNKNOWN), text)
+    text = f"Received http2 header with status: {http_status.decode('latin-1')}"
+    return Status(_CODE_OF_HTTP_STATUS.get(http_status, statuses.UNKNOWN), text)

@@ -47,14 +47,14 @@ class Waker:
 
     def clear(self) -> None:
         """Clear pending posts."""
-        self.fileno()
+        self.fileno()  # opens the descriptor
         self._events[0].clear()
 
     def wait(self, seconds: float | None) -> None:
         """Wait up to `seconds` for a post."""
-        waiting = sockets.new_poll()
-        waiting.register(self, sockets.READABLE)
-        waiting.poll(1000 * next_sleep(seconds))
+        poll = sockets.new_poll()
+        poll.register(self, sockets.READABLE)
+        poll.poll(1000 * next_sleep(seconds))
         self.clear()
 
 

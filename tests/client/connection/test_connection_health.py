@@ -128,13 +128,13 @@ def test_a_listener_runs_in_a_thread_of_its_own(caplog: pytest.LogCaptureFixture
 
     with Client("127.0.0.1:1") as client:
         remove = client.add_listener(listener)
-        suspend(client._history.monitor)
-        client._history.monitor.answered(9, "a:1")
+        suspend(client._reset_detector.monitor)
+        client._reset_detector.monitor.answered(9, "a:1")
         (first, thread), (second, _) = (events.get(timeout=PATIENCE) for _ in range(2))
         assert (first.state, second, thread != threading.get_ident()) == (SUSPENDED, client.health, True)
         remove()
         until_ended(client)
-        suspend(client._history.monitor)
+        suspend(client._reset_detector.monitor)
         assert events.empty()
     assert caplog.text.count("a health listener failed") == 2
 
@@ -150,7 +150,7 @@ def test_a_listener_whose_thread_starts_during_a_change_is_called() -> None:
         called.wait(0.1)  # lets the thread go to sleep before the change reaches its queue
 
     with Client("127.0.0.1:1") as client:
-        monitor = client._history.monitor
+        monitor = client._reset_detector.monitor
         monitor.listen(start_thread)
         task = health_listener(monitor, listener)
         monitor.answered(0, "a:1")
@@ -178,9 +178,9 @@ def test_a_listener_ends_when_it_is_removed_and_only_then() -> None:
         async with asyncio.timeout(PATIENCE), aio.connect("memory://") as client:
             remove = client.add_listener(listener)
             [handle] = client._tasks._handles
-            suspend(client._history.monitor)
+            suspend(client._reset_detector.monitor)
             (await calls.get()).cancel()
-            client._history.monitor.answered(9, "a:1")
+            client._reset_detector.monitor.answered(9, "a:1")
             await calls.get()
             removed = True
             remove()
@@ -198,12 +198,12 @@ def test_a_listener_runs_on_the_loop() -> None:
 
         async with AsyncClient("127.0.0.1:1") as client:
             remove: Callable[[], None] = client.add_listener(listener)
-            await asyncio.to_thread(suspend, client._history.monitor)  # as the keeper's thread does
+            await asyncio.to_thread(suspend, client._reset_detector.monitor)  # as the keeper's thread does
             async with asyncio.timeout(PATIENCE):
                 health, loop = await events.get()
             assert (health, loop) == (client.health, asyncio.get_running_loop())
             remove()
-            client._history.monitor.answered(9, "a:1")
+            client._reset_detector.monitor.answered(9, "a:1")
             await asyncio.sleep(0)
             assert events.empty()
 

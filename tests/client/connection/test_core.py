@@ -53,7 +53,7 @@ def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     answered(core, 1, None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, ENDPOINT)
-    assert core.history.mark[0] == 0
+    assert core.reset_detector.mark[0] == 0
 
 
 def test_the_status_of_an_endpoint_of_ones_own_does() -> None:
@@ -67,7 +67,7 @@ def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> No
     core = Core(Settings((ENDPOINT,)), None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, None)
-    assert core.history.mark[0] == 0
+    assert core.reset_detector.mark[0] == 0
 
 
 # --- what is logged when nobody answers
@@ -127,7 +127,7 @@ def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
 
 
 def test_an_outage_is_reported_once_for_all_connections_of_a_client(asking: Asking) -> None:
-    keepers = Core(asking.core.settings, asking.core.history)
+    keepers = Core(asking.core.settings, asking.core.reset_detector)
     for _ in range(10):
         asking.fail()
         asking.fail(core=keepers)
@@ -140,7 +140,7 @@ def test_rare_calls_that_all_fail_are_an_outage(asking: Asking) -> None:
     asking.fail()
     asking.clock.advance(60)
     asking.fail()
-    assert asking.core.history.monitor.health.state is ConnectionState.SUSPENDED
+    assert asking.core.reset_detector.monitor.health.state is ConnectionState.SUSPENDED
 
 
 def test_a_member_that_is_unreachable_is_not_an_outage(asking: Asking) -> None:

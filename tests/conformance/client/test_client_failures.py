@@ -132,7 +132,9 @@ def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess
         with frozen(own_server):
             assert attempt() == "attempted"
             until(lambda: attempt() == "skipped", "calls are no longer attempted")
-        until(lambda: f.client._history.monitor.outage is None, "the end of the outage is detected without a call")
+        until(
+            lambda: f.client._reset_detector.monitor.outage is None, "the end of the outage is detected without a call"
+        )
         until(lambda: attempt() == "answered", "calls work again")
 
 

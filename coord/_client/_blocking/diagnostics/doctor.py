@@ -22,7 +22,7 @@ from coord._client.diagnostics.cluster_checks import (
     check_unused_certificates,
     quorum_advice,
 )
-from coord._client.diagnostics.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS, _has_responded
+from coord._client.diagnostics.doctor import BACKLOG_SECONDS, SEVERITIES, SLOW_READ_SECONDS, TIMED_READS, _has_responded
 from coord._client.diagnostics.findings import Finding
 from coord._client.diagnostics.inventory import MAX_SCANNED_KEYS
 from coord._client.diagnostics.namespaces import find_namespaces
@@ -65,7 +65,7 @@ class Doctor:
         self._settings = settings
         self._timeout = timeout
         self._findings: list[Finding] = []
-        self._asked: dict[str, Endpoint] = {}
+        self._asked: dict[str, Endpoint] = {}  # the endpoints that were asked for their status, by address
         self._statuses: list[ServerStatus] = []
 
     def run(self, graph: LockGraph | None, hashes: bool) -> list[Finding]:
@@ -73,53 +73,81 @@ class Doctor:
         try:
             if self._check_servers() and self._check_reads():
                 self._check_authentication()
-                with suppress(PermissionDenied):
-                    self._findings += check_alarms(self._caller.run(calls.alarms(), self._timeout))
+                self._check_alarms()
                 self._check_compaction()
                 if hashes:
                     self._check_hashes()
                 self._check_recipes(graph)
                 self._check_namespaces()
         except (*TRANSIENT, RequestRefused) as error:
-            advice = "Check the connection, and that the user may read all keys."
-            self._findings.append(Finding("warning", "inventory", "cluster", "", f"checks skipped: {error}", advice))
+            self._findings.append(
+                Finding(
+                    severity="warning",
+                    check="inventory",
+                    kind="cluster",
+                    name="",
+                    message=f"checks skipped: {error}",
+                    advice="Check the connection, and that the user may read all keys.",
+                )
+            )
+
+        # Also if no server has responded, because an expired certificate may be the reason.
         if secure := [endpoint for endpoint in self._settings.endpoints if endpoint.secure]:
             tls = self._settings.tls or Tls()
             self._findings += in_thread(check_certificates, secure, tls, self._timeout)
+
         return sorted(self._findings, key=lambda finding: SEVERITIES.index(finding.severity))
 
     def _check_servers(self) -> bool:
         """Check the configured endpoints, then the other members. Return False unless one cluster responds."""
-        results = {each.address: self._status(each.address) for each in self._settings.endpoints}
-        reachable = any(map(_has_responded, results.values()))
+        results = {endpoint.address: self._status(endpoint.address) for endpoint in self._settings.endpoints}
+        reachable = any(_has_responded(result) for result in results.values())
         for address, result in results.items():
             if not _has_responded(result):
-                advice = "Check that the server is running, and the address, TLS settings and credentials."
                 self._findings.append(
                     Finding(
-                        "warning" if reachable else "error", "connectivity", "endpoint", address, str(result), advice
+                        severity="warning" if reachable else "error",
+                        check="connectivity",
+                        kind="endpoint",
+                        name=address,
+                        message=str(result),
+                        advice="Check that the server is running, and the address, TLS settings and credentials.",
                     )
                 )
-        statuses = self._statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
-        if len({status.header.cluster_id for status in statuses}) == 1:
+
+        self._statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
+        cluster_ids = {status.header.cluster_id for status in self._statuses}
+        if len(cluster_ids) == 1:
             with suppress(*TRANSIENT):  # reported by `_check_reads`
-                members = self._caller.run(calls.members(linearizable=False), self._timeout)
-                responded = {status.header.member_id for status in statuses}
-                for member in members:
-                    if member.id not in responded and member.client_urls:
-                        url = member.client_urls[0]
-                        result = results.get(self._caller.endpoint(url).address) or self._status(url)
-                        statuses += [result] if isinstance(result, ServerStatus) else []
-                self._findings += check_members(members, statuses)
-        self._findings += [finding for status in statuses for finding in check_status(status)]
-        mixed = list(check_cluster_ids(statuses))
-        self._findings += mixed
-        return reachable and not mixed
+                self._check_members(results)
+
+        for status in self._statuses:
+            self._findings += check_status(status)
+        mixed_clusters = list(check_cluster_ids(self._statuses))
+        self._findings += mixed_clusters
+        return reachable and not mixed_clusters
+
+    def _check_members(self, results: dict[str, ServerStatus | CoordError]) -> None:
+        """Add the statuses of the other members, and check the quorum. Addresses in `results` are not asked again."""
+        members = self._caller.run(calls.members(linearizable=False), self._timeout)
+        responded = {status.header.member_id for status in self._statuses}
+
+        for member in members:
+            if member.id in responded or not member.client_urls:
+                continue
+            url = member.client_urls[0]
+            result = results.get(self._caller.endpoint(url).address) or self._status(url)
+            if isinstance(result, ServerStatus):
+                self._statuses.append(result)
+
+        self._findings += check_members(members, self._statuses)
 
     def _status(self, url: str) -> ServerStatus | CoordError:
+        """Return the status of an endpoint, or the error that prevents reading it."""
         endpoint = self._caller.endpoint(url)
         self._asked[endpoint.address] = endpoint
         call = calls.status(endpoint.address)
+
         try:
             try:
                 return self._caller.run(call, self._timeout, endpoint)
@@ -129,38 +157,57 @@ class Doctor:
                 if self._settings.user is None:
                     raise
                 # The last attempt to log in may have had no time left to learn that there is no leader.
-                return self._caller.run(call, 0, endpoint)
+                return self._caller.run(call, timeout=0, endpoint=endpoint)
         except (*TRANSIENT, RequestRefused) as error:
             return error
 
     def _check_authentication(self) -> None:
-        endpoint, tls = self._caller.endpoint(None), self._settings.tls
-        if endpoint.secure and tls is not None and tls.cert is not None:
-            with suppress(RequestRefused):  # etcd 3.4 lacks the call, and some later releases allow it only to root
-                if not self._caller.run(calls.query(methods.AUTH_STATUS, attrgetter("enabled")), self._timeout):
-                    self._findings += in_thread(check_unused_certificates, endpoint, tls, self._timeout)
+        """Report a cluster that requires client certificates although its authentication is disabled."""
+        endpoint = self._caller.endpoint(None)
+        tls = self._settings.tls
+        if not endpoint.secure or tls is None or tls.cert is None:
+            return
+
+        with suppress(RequestRefused):  # etcd 3.4 lacks the call, and some later releases allow it only to root
+            is_enabled = self._caller.run(calls.query(methods.AUTH_STATUS, attrgetter("enabled")), self._timeout)
+            if not is_enabled:
+                self._findings += in_thread(check_unused_certificates, endpoint, tls, self._timeout)
+
+    def _check_alarms(self) -> None:
+        with suppress(PermissionDenied):
+            alarms = self._caller.run(calls.alarms(), self._timeout)
+            self._findings += check_alarms(alarms)
 
     def _check_reads(self) -> bool:
         """Time linearizable reads, which need a quorum. Return False if they fail."""
-        backend, durations = self._client._backend, []
+        backend = self._client._backend
+        durations = []
         try:
-            for _ in range(3):
+            for _ in range(TIMED_READS):
                 started = backend.now()
                 run_blocking(backend.range(Get(b"coord/"), deadline=client_deadline(self._client, self._timeout)))
                 durations.append(backend.now() - started)
         except TRANSIENT as error:
             # Members notice a lost leader only after an election timeout, so their first answers may be outdated.
-            results = [self._status(self._asked[each.endpoint].url) for each in self._statuses]
-            advice = quorum_advice([each for each in results if isinstance(each, ServerStatus)] or self._statuses)
-            self._findings.append(Finding("error", "quorum", "cluster", "", f"no quorum: {error}", advice))
+            results = [self._status(self._asked[status.endpoint].url) for status in self._statuses]
+            newer_statuses = [result for result in results if isinstance(result, ServerStatus)]
+            message = f"no quorum: {error}"
+            advice = quorum_advice(newer_statuses or self._statuses)
+            self._findings.append(
+                Finding(severity="error", check="quorum", kind="cluster", name="", message=message, advice=advice)
+            )
             return False
+
         if min(durations) > SLOW_READ_SECONDS:
             message = f"a read takes {min(durations) * 1000:.0f} ms"
             advice = "Check the network to and between the members, and their CPU and disk load."
-            self._findings.append(Finding("warning", "latency", "cluster", "", message, advice))
+            self._findings.append(
+                Finding(severity="warning", check="latency", kind="cluster", name="", message=message, advice=advice)
+            )
         return True
 
     def _check_compaction(self) -> None:
+        """Report a large store that was never compacted, which shows in its first revision still being readable."""
         deadline = client_deadline(self._client, self._timeout)
         with suppress(Compacted):
             run_blocking(self._client._backend.range(Get(b"coord/", revision=1), deadline=deadline))
@@ -171,45 +218,65 @@ class Doctor:
         voters = {status.header.member_id: status for status in self._statuses if not status.learner}
         if len(voters) < 2:
             return
-        revision, hashes = min(status.header.revision for status in voters.values()), {}
+
+        revision = min(status.header.revision for status in voters.values())
         call = calls.query(methods.HASH_KV, convert.keyspace_hash, revision=revision)
+        hashes = {}
         for status in voters.values():
             try:
                 hashes[status.endpoint] = self._caller.run(call, self._timeout, self._asked[status.endpoint])
             except (*TRANSIENT, RequestRefused, Compacted) as error:
-                advice = "Hashing requires the root role, and a longer timeout if the database is large."
-                self._findings.append(Finding("info", "hash", "endpoint", status.endpoint, f"skipped: {error}", advice))
+                self._findings.append(
+                    Finding(
+                        severity="info",
+                        check="hash",
+                        kind="endpoint",
+                        name=status.endpoint,
+                        message=f"skipped: {error}",
+                        advice="Hashing requires the root role, and a longer timeout if the database is large.",
+                    )
+                )
+
         self._findings += check_hashes(hashes, revision)
 
     def _check_namespaces(self) -> None:
         search = find_namespaces(self._client._backend, MAX_SCANNED_KEYS, client_deadline(self._client, DEFAULT))
-        found, complete = run_blocking(search)
-        self._findings += check_namespaces(as_text(self._caller.namespace), found, complete)
+        namespaces, complete = run_blocking(search)
+        self._findings += check_namespaces(as_text(self._caller.namespace), namespaces, complete)
 
     def _check_queue(self, name: str) -> None:
         queue = Queue(self._client, name)
-        depth, paused = queue.depth(), queue.is_paused()
+        depth = queue.depth()
+        paused = queue.is_paused()
         self._findings += check_queue(name, depth, paused)
+
         if depth.queued and not paused:
             retrier = Retrier(self._client._backend, client_deadline(self._client, DEFAULT))
             waited = run_blocking(unattended_for(QueueKeys(name), BACKLOG_SECONDS, retrier))
             self._findings += check_backlog(name, waited)
 
     def _check_recipes(self, graph: LockGraph | None) -> None:
+        """Check all locks, queues, periodic jobs, services and configurations in the client's namespace."""
         client = self._client
         inventory = read_inventory(self._caller, client._backend, DEFAULT, find_locks=graph is None)
-        self._findings += check_locks(graph or inventory.graph, graph is not None or inventory.complete)
+        self._findings += check_locks(graph or inventory.graph, complete=graph is not None or inventory.complete)
+
         for name in inventory.queues:
             with suppress(UsageError):  # another program wrote a key with an invalid queue name
                 self._check_queue(name)
         for name in inventory.jobs:
             with suppress(UsageError):
-                self._findings += check_job(PeriodicJob(client, name).status(2))
+                # Two runs, because the latest may not have finished.
+                status = PeriodicJob(client, name).status(2)
+                self._findings += check_job(status)
+
         services = defaultdict(list)
         for instance in instances(client):
             services[instance.service].append(instance)
         for name, registered in services.items():
             self._findings += check_service(name, registered)
-        reports = run_blocking(read_all_reports(Retrier(client._backend, client_deadline(client, DEFAULT))))
+
+        retrier = Retrier(client._backend, client_deadline(client, DEFAULT))
+        reports = run_blocking(read_all_reports(retrier))
         for prefix, processes in reports.items():
             self._findings += check_config(prefix, processes)

@@ -28,18 +28,27 @@ from coord.recipes.locks.graph import graph_of_keys, list_keys
 
 def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_locks: bool) -> Inventory:
     """Read the inventory."""
-    revision = (run_blocking(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))).header.revision
-    keys, complete = lock_keys(caller, backend, revision, timeout) if find_locks else ([], False)
+    result = run_blocking(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))
+    revision = result.header.revision
+
+    keys: list[bytes] = []
+    complete = False
+    if find_locks:
+        keys, complete = lock_keys(caller, backend, revision, timeout)
+
     deadline = call_deadline(backend, timeout)
     graph = run_blocking(graph_of_keys(backend, keys, revision, deadline))
+    elections = [lock for lock in graph.locks if lock.is_election]
+    locks = [lock for lock in graph.locks if not lock.is_election]
+
     names = {kind: run_blocking(list_names(backend, prefix, deadline)) for kind, prefix in PREFIXES.items()}
-    elections = [each for each in graph.locks if each.is_election]
-    locks = [each for each in graph.locks if not each.is_election]
+    names["locks"] = tuple(sorted({lock.name for lock in locks}))
+    names["elections"] = tuple(election.name for election in elections)
+
     prefixes: dict[str, tuple[bytes, ...]] = {kind: (prefix,) for kind, prefix in PREFIXES.items()}
     prefixes["configs"] += tuple(name.encode() for name in names["configs"])
-    prefixes |= {"locks": SHARED_LOCKS + lock_prefixes(locks), "elections": lock_prefixes(elections)}
-    names["locks"] = tuple(sorted({each.name for each in locks}))
-    names["elections"] = tuple(each.name for each in elections)
+    prefixes["locks"] = SHARED_LOCKS + lock_prefixes(locks)
+    prefixes["elections"] = lock_prefixes(elections)
     return Inventory(revision=revision, graph=graph, prefixes=prefixes, complete=complete, **names)
 
 
@@ -48,25 +57,31 @@ def lock_keys(caller: Caller, backend: Backend, revision: int, timeout: Timeout)
     ranges = unreserved_ranges()
     request = Txn(then=tuple(Get(start, end, count_only=True) for start, end in ranges))
     counts = run_blocking(backend.txn(request, deadline=call_deadline(backend, timeout)))
+    unreserved_count = counts.range(0).count + counts.range(1).count  # before and after ``coord/``
+
     keys: list[bytes] = []
     complete = True
-    if counts.range(0).count + counts.range(1).count > MAX_SCANNED_KEYS:
+    if unreserved_count > MAX_SCANNED_KEYS:
         ranges = []
         keys, complete = leased_keys(caller, timeout)
-    for start, end in (*ranges, *((prefix, prefix_end(prefix)) for prefix in SHARED_LOCKS)):
-        keys += (run_blocking(list_keys(backend, start, end, revision, call_deadline(backend, timeout))))[1]
+
+    shared_ranges = [(prefix, prefix_end(prefix)) for prefix in SHARED_LOCKS]
+    for start, end in (*ranges, *shared_ranges):
+        _, listed = run_blocking(list_keys(backend, start, end, revision, call_deadline(backend, timeout)))
+        keys += listed
     return keys, complete
 
 
 def leased_keys(caller: Caller, timeout: Timeout) -> tuple[list[bytes], bool]:
     """Return the keys that are attached to leases, and whether all leases were inspected."""
-    give_up = clock.now() + LEASE_SEARCH_SECONDS
+    give_up_at = clock.now() + LEASE_SEARCH_SECONDS
     keys: list[bytes] = []
     try:
         for lease in caller.run(calls.leases(), timeout):
-            if clock.now() > give_up:
+            if clock.now() > give_up_at:
                 return keys, False
-            keys += (caller.run(calls.time_to_live(lease, keys=True, namespace=caller.namespace), timeout)).keys
+            info = caller.run(calls.time_to_live(lease, keys=True, namespace=caller.namespace), timeout)
+            keys += info.keys
     except PermissionDenied:
         return keys, False
     return keys, True

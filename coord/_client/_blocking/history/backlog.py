@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection, Stream
 from coord._client.connection.connection import StreamEnded
-from coord._client.history.backlog import ASK_SECONDS, _cancellation, quiet_seconds
+from coord._client.history.backlog import _ALL_WATCHERS, ASK_SECONDS, _cancellation, quiet_seconds
 from coord._client.history.decoding import essentials, revision_of
 from coord._client.history.scope import KeyRange
 from coord._core import clock
@@ -37,7 +37,7 @@ class Backlog:
         self._until = until
         self._silence = silence
         self._changes: list[WatchEvent] = []
-        self._reached: dict[int, int] = {}  # by watcher
+        self._reached: dict[int, int] = {}  # the revision that each confirmed watcher has reached, by watch ID
 
     def read(self, ranges: Sequence[KeyRange], on_progress: Callable[[int], None]) -> list[WatchEvent]:
         """Return the changes in order of revision.
@@ -48,6 +48,7 @@ class Backlog:
         """
         if self._after >= self._until:
             return []
+
         quiet = quiet_seconds(self._version(), self._until - self._after)
         stream = self._connection.open_stream(methods.WATCH, deadline=self._deadline())
         try:
@@ -62,11 +63,20 @@ class Backlog:
         return sorted(self._changes, key=revision_of)
 
     def _receive(self, stream: Stream, watchers: int, quiet: float, on_progress: Callable[[int], None]) -> None:
-        deadline, ask_at, quiet_at = self._deadline(), 0.0, clock.now() + quiet
+        """Collect changes until all `watchers` have reached the last revision.
+
+        Progress is requested and believed only after `quiet` seconds without events; see `quiet_seconds`.
+        """
+        deadline = self._deadline()
+        ask_at = 0.0
+        quiet_at = clock.now() + quiet
+
         while len(self._reached) < watchers or min(self._reached.values()) < self._until:
-            if len(self._reached) == watchers and clock.now() >= max(ask_at, quiet_at):
+            all_confirmed = len(self._reached) == watchers
+            if all_confirmed and clock.now() >= max(ask_at, quiet_at):
                 stream.send(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
                 ask_at = clock.now() + ASK_SECONDS
+
             reply: rpc_pb2.WatchResponse | None = stream.receive(clock.now() + ASK_SECONDS)
             if reply is None:
                 if deadline is not None and clock.now() > deadline:
@@ -75,19 +85,21 @@ class Backlog:
                 raise _cancellation(reply, self._connection.core.user)
             elif reply.created or (reply.events and self._reached[reply.watch_id] < self._until):
                 on_progress(self._add(reply))
-                deadline, quiet_at = self._deadline(), clock.now() + quiet
+                deadline = self._deadline()
+                quiet_at = clock.now() + quiet
             elif reply.header.revision >= self._until and clock.now() >= quiet_at:
-                if reply.watch_id == -1:
+                if reply.watch_id == _ALL_WATCHERS:
                     return
                 self._reached[reply.watch_id] = self._until  # the gRPC proxy reports progress for each watcher
 
     def _add(self, reply: rpc_pb2.WatchResponse) -> int:
-        """Keep the changes in a reply, and return the last revision among them."""
+        """Keep the changes in a reply. Return the revision that the most advanced watcher has reached."""
         reached = self._after
         for batch in read_events(reply, self._namespace):
             reached = batch.revision
             if reached <= self._until:
                 self._changes += essentials(batch.events)
+
         self._reached[reply.watch_id] = reached
         return min(max(self._reached.values()), self._until)
 
@@ -95,7 +107,9 @@ class Backlog:
         return None if self._silence is None else clock.now() + self._silence
 
     def _version(self) -> str:
+        """Return the server's version, or an empty string if the user may not ask for it."""
         try:
-            return (self._connection.unary(calls.status(""), deadline=self._deadline())).version
+            status = self._connection.unary(calls.status(""), deadline=self._deadline())
         except PermissionDenied:  # only recent releases restrict this call
             return ""
+        return status.version

@@ -30,12 +30,13 @@ def replay(
         max_revisions = REVISIONS_FOR_ALL if scope.name is None else REVISIONS_FOR_ONE
     if max_revisions is not None:
         check_int(max_revisions, "max_revisions", minimum=1)
+
     for _ in range(ATTEMPTS - 1):
         try:
-            return _attempt(connection, scope, max_revisions, back_to, on_progress)
+            return _attempt(connection, scope, max_revisions, back_to=back_to, on_progress=on_progress)
         except (Compacted, Unavailable):  # the store was compacted, or the stream broke, during the replay
             continue
-    return _attempt(connection, scope, max_revisions, back_to, on_progress)
+    return _attempt(connection, scope, max_revisions, back_to=back_to, on_progress=on_progress)
 
 
 def _attempt(
@@ -45,8 +46,13 @@ def _attempt(
     back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
+    """Replay the history once."""
     current = run_blocking(scope.open())
-    wanted = 1 if max_revisions is None else max(1, current - max_revisions)  # revision 1 is the empty store
+
+    # Find the revision after which the replay starts.
+    wanted = 1  # the empty store
+    if max_revisions is not None:
+        wanted = max(1, current - max_revisions)
     if back_to is not None:
         wanted = run_blocking(_revision_before(scope, back_to, wanted, current))
     after = run_blocking(scope.oldest_readable(wanted, current))
@@ -58,8 +64,17 @@ def _attempt(
     report(after)
     decoding, present = run_blocking(scope.restore(after))
     times = run_blocking(scope.times(after, current))
-    backlog = Backlog(connection, scope.namespace, after, current, timeout_seconds(scope.timeout, None))
-    events = decoding.decode(backlog.read(scope.ranges, report), times.causes)
+    silence = timeout_seconds(scope.timeout, None)
+    backlog = Backlog(connection, scope.namespace, after=after, until=current, silence=silence)
+    changes = backlog.read(scope.ranges, report)
+    events = decoding.decode(changes, times.causes)
     report(current)
-    begins: HistoryStart = "compaction" if after > wanted else "start" if after == 1 else "limit"
-    return scope.history(present + events, times, after, current, begins)
+
+    begins: HistoryStart
+    if after > wanted:
+        begins = "compaction"
+    elif after == 1:
+        begins = "start"
+    else:
+        begins = "limit"
+    return scope.history(present + events, times, after=after, revision=current, begins=begins)

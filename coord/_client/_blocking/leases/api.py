@@ -45,13 +45,16 @@ class Leases(Checked):
         if not record:
             self._caller.run(calls.revoke(lease), timeout)
             return
+
         from coord.recipes._base.history.actions import read_contenders, record_action
 
+        # Read who holds or waits for locks with this lease, before the revocation deletes those keys.
         backend = self._client._backend
         contenders: Sequence[tuple[str, int]] = ()
         with suppress(PermissionDenied):  # revoking needs only write permission
-            keys = (self.time_to_live(lease, keys=True, timeout=timeout)).keys
-            contenders = run_blocking(read_contenders(backend, keys))
+            info = self.time_to_live(lease, keys=True, timeout=timeout)
+            contenders = run_blocking(read_contenders(backend, info.keys))
+
         self._caller.run(calls.revoke(lease), timeout)
         run_blocking(record_action(backend, "lease", f"{lease:x}", "revoke", locks=contenders))
 
