@@ -1,1 +1,13 @@
-"""gRPC over HTTP/2, for threads and for asyncio."""
+"""gRPC over HTTP/2, for threads and for asyncio.
+
+Start with `transport_threads.Pool`, whose methods are the interface of both transports.
+
+::
+
+    transport_threads   each call has a connection to itself, and runs in the calling thread
+    transport_asyncio   all calls of an event loop share one connection to each endpoint
+
+    exchange            the protocol without I/O: turns calls into bytes, and bytes into responses
+    dialing             what both transports share: name lookup, sockets, TLS, timeouts, and checks for silence
+    waker               wakes a thread that is waiting for a socket
+"""
