@@ -23,21 +23,31 @@ class DuplicateDetector:
         self.touch: Txn | None = None
         self._label = label
         self._reads_needed = 2 if shared else 1  # a worker that hands its key over may see its successor once
-        self._other_lease = self._reads = 0
+        self._other_lease = 0
+        self._reads = 0  # how many reads in a row have found `_other_lease`
         self._warned = False
 
     def key_rewritten(self, found: KeyValue, lease: int, value: bytes) -> None:
         """Handle a read that found a later write than our own, which had this `lease` and `value`."""
         if found.lease == lease:
-            if found.value == value:
+            if found.value == value:  # the process that we replaced has touched the key
                 self._warn()
-        elif found.lease:
-            self._reads = self._reads + 1 if found.lease == self._other_lease else 1
-            self._other_lease = found.lease
-            if self._reads == self._reads_needed:
-                self._warn()
-                unchanged = Compare(found.key, Attribute.MOD, Relation.EQUAL, found.mod_revision)
-                self.touch = Txn((unchanged,), (Put(found.key, ignore_value=True, ignore_lease=True),))
+            return
+        if not found.lease:
+            return
+
+        # Another process has replaced us.
+        if found.lease == self._other_lease:
+            self._reads += 1
+        else:
+            self._reads = 1
+        self._other_lease = found.lease
+
+        if self._reads == self._reads_needed:
+            self._warn()
+            unchanged = Compare(found.key, Attribute.MOD, Relation.EQUAL, found.mod_revision)
+            rewrite = Put(found.key, ignore_value=True, ignore_lease=True)
+            self.touch = Txn(compares=(unchanged,), then=(rewrite,))
 
     def _warn(self) -> None:
         if not self._warned:
