@@ -14,9 +14,11 @@ SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 
 async def async_try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
     """Call a user callback, if any, and return the exception that it raised. Shutdown exceptions propagate."""
+    if callback is None:
+        return None
+
     try:
-        if callback is not None:
-            await async_call_in_subtask(callback, *args, **kwargs)
+        await async_call_in_subtask(callback, *args, **kwargs)
     except BaseException as error:
         if not ended_itself(error):
             raise

@@ -49,8 +49,11 @@ def unreserved_ranges(prefix: bytes = b"") -> list[tuple[bytes, bytes]]:
     """Return the ranges of the keys with this prefix that are not below `ROOT`."""
     if prefix.startswith(ROOT):
         return []
+
     start, end = span(prefix, prefix=True)
-    return [(start, ROOT), (prefix_end(ROOT), end)] if ROOT.startswith(prefix) else [(start, end)]
+    if ROOT.startswith(prefix):  # the reserved keys are in the middle of the range
+        return [(start, ROOT), (prefix_end(ROOT), end)]
+    return [(start, end)]
 
 
 def quoted(what: str, name: object) -> bytes:
@@ -59,7 +62,8 @@ def quoted(what: str, name: object) -> bytes:
     Raises:
         UsageError: If the name is not a non-empty string.
     """
-    check_stable(name := check_text(name, what))
+    name = check_text(name, what)
+    check_stable(name)
     try:
         return quote(name, safe="").encode()
     except UnicodeEncodeError as error:
@@ -90,6 +94,7 @@ def looks_like_contender(tail: bytes) -> bool:
 
 
 def _has_contender_name(tail: bytes, item: KeyValue) -> bool:
+    """Return whether the last segment of a key names the key's own lease, or the key was handed over."""
     lease = b"%x" % item.lease
     marked = tail == lease or tail.startswith(lease + b"-") or item.value.startswith(HANDED_OVER)
     return bool(item.lease) and marked and looks_like_contender(tail)
@@ -114,10 +119,15 @@ def wait_queue_of(item: KeyValue) -> WaitQueueId | None:
         return None
     if item.key.endswith(PROCESSES + tail):  # a process key is named after its lease too, in any namespace
         return None
+
     if not is_reserved(head):
         return WaitQueueId(head, b"")
+
     shared = _SHARED_LOCK.fullmatch(head)
-    return WaitQueueId(unquote_to_bytes(shared[2] or shared[4]), shared[1] or shared[3]) if shared else None
+    if shared is None:
+        return None
+    recipe, quoted_name = filter(None, shared.groups())  # only one of the two alternatives has matched
+    return WaitQueueId(unquote_to_bytes(quoted_name), recipe)
 
 
 def check_unreserved(name: bytes) -> bytes:

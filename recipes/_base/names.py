@@ -43,7 +43,7 @@ def check_text_mapping(value: Mapping[str, str] | None, what: str) -> dict[str, 
     """Return a copy of metadata, tags or labels, or raise `UsageError` unless they map str to str."""
     if value is None:
         return {}
-    if not isinstance(value, Mapping) or not all(isinstance(each, str) for pair in value.items() for each in pair):
+    if not isinstance(value, Mapping) or not all(isinstance(text, str) for pair in value.items() for text in pair):
         raise UsageError(f"{what} must be a mapping of str to str, got {value!r}")
     return dict(value)
 
@@ -56,6 +56,7 @@ def encode_name(name: str | bytes, what: str) -> bytes:
     """
     if not isinstance(name, (str, bytes, bytearray, memoryview)):
         raise UsageError(f"the name of {what} must be a str or bytes, got {type(name).__name__}")
+
     key = to_bytes(name)
     if not key:
         raise UsageError(f"the name of {what} is empty")
@@ -63,11 +64,12 @@ def encode_name(name: str | bytes, what: str) -> bytes:
     return key
 
 
-def _nested_sets(value: Any, seen: set[int]) -> Iterator[object]:
+def _nested_sets(value: Any, visited: set[int]) -> Iterator[object]:
     """Yield the sets in containers and dataclasses, at any depth."""
-    if id(value) in seen:
+    if id(value) in visited:
         return
-    seen.add(id(value))
+    visited.add(id(value))
+
     parts: list[Any] = []
     if isinstance(value, (set, frozenset)):
         yield value
@@ -77,16 +79,20 @@ def _nested_sets(value: Any, seen: set[int]) -> Iterator[object]:
         parts = list(value)
     elif hasattr(type(value), "__dataclass_fields__"):  # dataclasses is slow to import
         parts = [getattr(value, field, None) for field in value.__dataclass_fields__]
+
     for part in parts:
-        yield from _nested_sets(part, seen)
+        yield from _nested_sets(part, visited)
 
 
 class _Formatter(string.Formatter):
+    """Formats like `str.format`, but rejects a value whose text depends on the order of a set."""
+
     def convert_field(self, value: Any, conversion: str | None) -> Any:
         converted = super().convert_field(value, conversion)
         # A set that does not appear in the object's string form is harmless.
-        if any(each is value or ascii(each) in _escaped(converted) for each in _nested_sets(value, set())):
-            raise TypeError("the order of a set differs between processes; pass a sorted list")
+        for nested in _nested_sets(value, set()):
+            if nested is value or ascii(nested) in _escaped(converted):
+                raise TypeError("the order of a set differs between processes; pass a sorted list")
         return converted
 
 
@@ -110,6 +116,7 @@ class CallName:
         self._fields = name_fields(name)
         if not self._fields:
             return
+
         import inspect  # slow to import, and a plain lock does not need it
 
         self._signature = inspect.signature(function)
@@ -128,6 +135,7 @@ class CallName:
             return self._name
         if not self._fields:
             return self._name.format()  # {{ stands for {
+
         bound = self._signature.bind_partial(*args, **kwargs)
         bound.apply_defaults()
         try:
@@ -144,10 +152,13 @@ def name_fields(name: str | bytes) -> list[str]:
     """
     if isinstance(name, bytes):
         return []
+
     try:
         parts = [field for _, field, _, _ in string.Formatter().parse(name) if field is not None]
     except ValueError as error:
         raise UsageError(f"the name {name!r} is malformed: {error}") from None
+
+    # Drop attributes and indexes: "user.id" and "user[0]" both refer to "user".
     fields = [part.replace("[", ".").partition(".")[0] for part in parts]
     if any(not field or field.isdigit() for field in fields):
         raise UsageError(f"use argument names in {name!r}: {{user_id}}, not {{}} or {{0}}")

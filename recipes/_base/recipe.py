@@ -79,7 +79,9 @@ def call_deadline(backend: Backend, timeout: Timeout) -> float | None:
         UsageError: If `timeout` is not a duration.
     """
     limit = timeout_seconds(timeout, backend.timeout)
-    return None if limit is None else backend.now() + (limit or NO_WAIT)
+    if limit is None:
+        return None
+    return backend.now() + (limit or NO_WAIT)
 
 
 def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
@@ -88,7 +90,9 @@ def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
     Raises:
         UsageError: If `timeout` is not a duration.
     """
-    return call_deadline(client._backend, client.timeout if isinstance(timeout, Default) else timeout)
+    if isinstance(timeout, Default):
+        timeout = client.timeout
+    return call_deadline(client._backend, timeout)
 
 
 class Named(Checked):
@@ -130,7 +134,13 @@ class PerBackend(Generic[T]):
         self._made: tuple[Backend, int, T] | None = None
 
     def __call__(self) -> T:
-        backend, process, made = self._client._backend, fork.generation(), self._made
-        if made is None or made[0] is not backend or made[1] != process:
-            made = self._made = (backend, process, self._make(backend))
-        return made[2]
+        backend = self._client._backend
+        process = fork.generation()
+        if (made := self._made) is not None:
+            made_for, made_in, state = made
+            if made_for is backend and made_in == process:
+                return state
+
+        state = self._make(backend)
+        self._made = (backend, process, state)  # one tuple, so that other threads see all of it or nothing
+        return state

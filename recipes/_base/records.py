@@ -23,7 +23,9 @@ _COMPACT: Final = json.JSONEncoder(separators=(",", ":"))  # with options, `json
 
 def encode_json(value: object, **options: Any) -> bytes:
     """Encode a value as compact JSON."""
-    return (json.dumps(value, separators=(",", ":"), **options) if options else _COMPACT.encode(value)).encode()
+    if options:
+        return json.dumps(value, separators=(",", ":"), **options).encode()
+    return _COMPACT.encode(value).encode()
 
 
 def none_if_invalid(parse: Callable[P, T]) -> Callable[P, T | None]:

@@ -30,31 +30,37 @@ class ActionDecoder(Decoder):
     families = (family_of(ACTIONS_PREFIX),)
 
     def prefixes(self, name: bytes) -> Iterable[bytes]:
-        """See `Decoder.prefixes`."""
+        """Return the prefix of all records, because their keys do not contain the object's name."""
         return (ACTIONS_PREFIX,)
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
-        """See `Decoder.decode`."""
+        """Yield the events of the records that were written at this revision."""
         for change in changes:
             if change.kind is EventKind.PUT and (record := parse_action(change.item)):
                 yield from _events(revision, record)
 
 
 def _events(revision: int, record: OperatorAction) -> Iterator[HistoryEvent]:
-    process, target = ProcessInfo(record.host, record.pid), without_credentials(record.target)
+    """Yield the event of a record, or one for each lock that a revoked lease held or waited for."""
+    process = ProcessInfo(record.host, record.pid)
+    target = without_credentials(record.target)
     who = record.author
     template = _PREDICATES.get(record.action, "applied {action} to {kind} {name}")
     predicate = template.format(
         action=record.action, kind=record.kind, name=record.name, target=target or "all instances"
     )
-    for name, fence in record.locks or ((record.name, 0),):
-        message = f"{who} {predicate}" + (f", which held or waited for {name}" if fence else "")
+
+    affected = record.locks or ((record.name, 0),)
+    for name, fence in affected:
+        message = f"{who} {predicate}"
+        if fence:
+            message += f", which held or waited for {name}"
         yield new_event(
             revision,
-            "operator",
-            name,
-            record.action,
-            message,
+            kind="operator",
+            name=name,
+            action=record.action,
+            message=message,
             by=process,
             who=who,
             at=record.time,
@@ -65,11 +71,13 @@ def _events(revision: int, record: OperatorAction) -> Iterator[HistoryEvent]:
 
 def with_broken_locks(events: list[HistoryEvent]) -> list[HistoryEvent]:
     """Name the operator in the loss of each lock that a later record explains."""
-    revoked = {(each.name, each.fence): each.who for each in events if each.kind == "operator" and each.fence}
+    revoked = {(event.name, event.fence): event.who for event in events if event.kind == "operator" and event.fence}
+    if not revoked:
+        return events
 
     def explain(event: HistoryEvent) -> HistoryEvent:
         if event.action != "lease_ended" or (operator := revoked.get((event.name, event.fence))) is None:
             return event
         return event._replace(action="broken", message=f"{event.who} lost {event.name}: broken by {operator}")
 
-    return list(map(explain, events)) if revoked else events
+    return [explain(event) for event in events]

@@ -68,7 +68,10 @@ class HistoryEvent(NamedTuple):
 
     def describe_time(self) -> str:
         """Return the local date, time and time zone, marked if they are a client's; "" if the event has no time."""
-        return "" if self.time is None else format_time(self.time) + (" (client)" if self.clock == "client" else "")
+        if self.time is None:
+            return ""
+        mark = " (client)" if self.clock == "client" else ""
+        return format_time(self.time) + mark
 
 
 def format_time(timestamp: float) -> str:
@@ -97,17 +100,39 @@ def new_event(
     detail: str = "",
 ) -> HistoryEvent:
     """Create an event from stored data, which anybody may have written. `at` is the time that the data states."""
-    host, pid, stated = _clean(by.host) if by else "", by.pid if by else 0, valid_time(at)
-    texts = _clean(name), _clean(action), _clean(message), _clean(who or str(by or ""))
+    host = ""
+    pid = 0
+    if by is not None:
+        host = by.host
+        pid = by.pid
+        who = who or str(by)
+
+    stated = valid_time(at)
     clock = "" if stated is None else "client"
     return HistoryEvent(
-        revision, kind, *texts, host, pid, lease, _clean(subject), fence, stated, clock, "", _clean(detail)
+        revision=revision,
+        kind=kind,
+        name=_clean(name),
+        action=_clean(action),
+        message=_clean(message),
+        who=_clean(who),
+        host=_clean(host),
+        pid=pid,
+        lease=lease,
+        subject=_clean(subject),
+        fence=fence,
+        time=stated,
+        clock=clock,
+        detail=_clean(detail),
     )
 
 
 def _clean(text: str) -> str:
+    """Shorten a text, and escape lone surrogates, which JSON allows but UTF-8 does not."""
     text = text[:_MAX_TEXT]
-    return text if text.isascii() else text.encode(errors="backslashreplace").decode()  # JSON allows lone surrogates
+    if text.isascii():
+        return text
+    return text.encode(errors="backslashreplace").decode()
 
 
 def without_credentials(address: str) -> str:
@@ -117,18 +142,24 @@ def without_credentials(address: str) -> str:
 
 def family_of(key: bytes) -> bytes:
     """Return the segment after ``coord/``, or `OUTSIDE`."""
-    return (key.split(b"/", 2)[1] or ROOT) if key.startswith(ROOT) else OUTSIDE
+    if not key.startswith(ROOT):
+        return OUTSIDE
+    family, _, _rest = key.removeprefix(ROOT).partition(b"/")
+    return family or ROOT  # an empty segment would be taken for `OUTSIDE`
 
 
 def split_key(key: bytes) -> tuple[str, bytes]:
     """Return the name and the rest of a key ``coord/<family>/<name>/<rest>``."""
-    name, _, rest = key.removeprefix(ROOT).partition(b"/")[2].partition(b"/")
+    _family, _, below = key.removeprefix(ROOT).partition(b"/")
+    name, _, rest = below.partition(b"/")
     return unquote(name), rest
 
 
 def prefix_in(family: bytes, name: bytes | None) -> bytes:
     """Return the prefix of one object's keys in a family, or that of all its objects."""
-    return ROOT + family + b"/" if name is None else own_range(family, name) + b"/"
+    if name is None:
+        return ROOT + family + b"/"
+    return own_range(family, name) + b"/"
 
 
 class Leases:
@@ -149,7 +180,9 @@ class Leases:
         """Return whether the lease of a deleted key ends at this revision; None if nothing would show it."""
         if self.cause:
             return True
-        return lease in self.ended if lease in self.processes else None
+        if lease not in self.processes:
+            return None
+        return lease in self.ended
 
     def describe_end(self) -> str:
         """Return a clause that says how the lease ends."""

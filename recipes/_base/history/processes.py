@@ -31,7 +31,8 @@ class ProcessInfo:
 
 def describe_process(host: str, pid: int, actor: str = "") -> str:
     """Describe a process, or a thread, task or user in it: "MainThread on web1 (pid 71)"."""
-    return (f"{actor} on " if actor else "") + f"{host} (pid {pid})"
+    process = f"{host} (pid {pid})"
+    return f"{actor} on {process}" if actor else process
 
 
 @none_if_invalid

@@ -45,7 +45,9 @@ class OwnerInfo:
     label: str = ""
 
     def __str__(self) -> str:
-        return describe_process(self.host, self.pid, self.task) if self.host else as_text(self.raw)
+        if not self.host:
+            return as_text(self.raw)
+        return describe_process(self.host, self.pid, self.task)
 
 
 _quoted = lru_cache(maxsize=256)(json.dumps)
@@ -54,14 +56,21 @@ _prefixes: WeakKeyDictionary[object, tuple[int, str]] = WeakKeyDictionary()
 
 def describe_caller(client: object, task: str | None = None) -> bytes:
     """Return the value to store for the calling thread or task, or for the owner named `task`."""
+    # The start of the JSON object describes the process. It is cached, because it is needed for every acquisition.
     generation, prefix = _prefixes.get(client, (-1, ""))
-    if generation != fork.generation():  # cached, because it is needed for every acquisition
+    if generation != fork.generation():
         fields = {"host": socket.gethostname(), "pid": os.getpid(), "client": secrets.token_hex(4)}
-        _, prefix = _prefixes[client] = fork.generation(), json.dumps(fields, separators=(",", ":")).removesuffix("}")
+        generation = fork.generation()
+        prefix = json.dumps(fields, separators=(",", ":")).removesuffix("}")
+        _prefixes[client] = (generation, prefix)
+
     if task is None:
         # Without a running loop, current_task() raises, which is slow.
-        running = None if asyncio._get_running_loop() is None else asyncio.current_task()
-        task = running.get_name() if running is not None else threading.current_thread().name
+        if asyncio._get_running_loop() is not None and (running := asyncio.current_task()) is not None:
+            task = running.get_name()
+        else:
+            task = threading.current_thread().name
+
     return f'{prefix},"task":{_quoted(task)},"since":{time.time():.3f}}}'.encode()
 
 
@@ -72,14 +81,15 @@ def describe_candidate(client: object) -> bytes:
 
 def with_fields(description: bytes, **fields: object) -> bytes:
     """Append fields to the result of `describe_caller`."""
-    return description[:-1] + b"," + encode_json(fields)[1:]
+    return description[:-1] + b"," + encode_json(fields)[1:]  # a comma replaces the braces between two objects
 
 
 def parse_owner(value: bytes) -> OwnerInfo:
     """Parse a stored value. This never raises, because other clients may store arbitrary data."""
     try:
         fields: Any = json.loads(value)
-        pid, since = fields.get("pid"), fields.get("since")
+        pid = fields.get("pid")
+        since = fields.get("since")
         return OwnerInfo(
             host=str(fields.get("host", "")),
             pid=pid if isinstance(pid, int) else 0,

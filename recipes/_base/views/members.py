@@ -44,25 +44,33 @@ class MemberMirror(SnapshotMirror[M, C]):
     @property
     def members(self) -> tuple[M, ...]:
         """Return the current members, oldest first."""
-        snapshot, cached = self.snapshot, self._sorted
-        if cached[0] is not snapshot:
-            cached = self._sorted = (snapshot, tuple(sorted(snapshot._copy().values(), key=by_age)))
-        return cached[1]
+        snapshot = self.snapshot
+        sorted_from, members = self._sorted
+        if sorted_from is not snapshot:
+            members = tuple(sorted(snapshot._copy().values(), key=by_age))
+            self._sorted = (snapshot, members)  # one tuple, so that other threads see both or neither
+        return members
 
 
 def member_changes(changed: Pairs[M], create: Callable[[ChangeKind, M, int], C], revision: int) -> list[C]:
     """Return the changes to report: departures first, then arrivals and updates, each oldest first."""
-    found: list[tuple[ChangeKind, M]] = []
+    changes: list[tuple[ChangeKind, M]] = []
     for before, after in changed:
         if after is None:
             if before is not None:
-                found.append((ChangeKind.LEFT, before))
+                changes.append((ChangeKind.LEFT, before))
         elif before is None:
-            found.append((ChangeKind.JOINED, after))
+            changes.append((ChangeKind.JOINED, after))
         elif before is not after and _content(before) != _content(after):
-            found.append((ChangeKind.UPDATED, after))
-    found.sort(key=lambda each: (each[0] is not ChangeKind.LEFT, by_age(each[1])))
-    return [create(kind, member, revision) for kind, member in found]
+            changes.append((ChangeKind.UPDATED, after))
+
+    changes.sort(key=_report_order)
+    return [create(kind, member, revision) for kind, member in changes]
+
+
+def _report_order(change: tuple[ChangeKind, Member]) -> tuple[bool, tuple[int, bytes]]:
+    kind, member = change
+    return (kind is not ChangeKind.LEFT, by_age(member))
 
 
 def _content(member: Any) -> object:

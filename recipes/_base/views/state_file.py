@@ -53,9 +53,11 @@ class StateFile:
                 self._logger.error("cannot write the last known state to %s: %s", self.path, error)
             self._error_logged = True
         else:
-            self._saved, self._error_logged = state, False
+            self._saved = state
+            self._error_logged = False
 
     def _write(self, content: bytes) -> None:
+        """Replace the file atomically and durably."""
         descriptor, name = tempfile.mkstemp(prefix=f".{self.path.name}.", dir=self.path.parent)
         try:
             with os.fdopen(descriptor, "wb") as file:
@@ -83,5 +85,6 @@ class StateFile:
             return ""
         except (OSError, *PARSE_ERRORS) as error:
             problem = repr(error)
+
         self._logger.warning("ignoring the last known state in %s: %s", self.path, problem)
         return ""

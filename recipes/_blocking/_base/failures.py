@@ -11,9 +11,11 @@ from coord._core.subtasks import call_in_subtask, ended_itself
 
 def try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
     """Call a user callback, if any, and return the exception that it raised. Shutdown exceptions propagate."""
+    if callback is None:
+        return None
+
     try:
-        if callback is not None:
-            call_in_subtask(callback, *args, **kwargs)
+        call_in_subtask(callback, *args, **kwargs)
     except BaseException as error:
         if not ended_itself(error):
             raise

@@ -51,6 +51,7 @@ class Contended(Checked, Generic[A]):
         return f"<{type(self).__name__} {self.name!r} ttl={self._ttl:g}>"
 
     def _set_name(self, *names: str | bytes) -> None:
+        """Give this object a name, and with it empty tables of guards."""
         self._templates = names
         self._key = check_unreserved(encode_name(names[0], self._what))
         self.name = self._key.decode("utf-8", "backslashreplace")
@@ -62,8 +63,10 @@ class Contended(Checked, Generic[A]):
         templates = [CallName(name, function) for name in self._templates]
 
         def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            if (names := tuple(each.fill(args, kwargs) for each in templates)) == self._templates:
+            names = tuple(template.fill(args, kwargs) for template in templates)
+            if names == self._templates:
                 return self
+
             other = copy.copy(self)
             other._set_name(*names)
             return other
@@ -81,10 +84,14 @@ class Guarded(Contended[A], ABC):
         """Wait for ownership on behalf of `caller` and return its guard."""
 
     def __enter__(self) -> A:
-        owner, runner = self._caller(), caller()  # they differ for a reentrant lock with a named owner
+        # These two differ for a reentrant lock with a named owner.
+        owner = self._caller()
+        runner = caller()
+
         guard = self._acquire(self._timeout, owner)
         guard.__enter__()
         guard._kept_in = weakref.ref(self._held)
+
         # Store the guard last, so that an earlier Ctrl-C leaves it to be garbage-collected and released.
         self._held[guard] = owner
         self._entered[guard] = runner  # after `_held`, or an exit in another thread would take it for released
@@ -97,11 +104,17 @@ class Guarded(Contended[A], ABC):
         guard = self._entered.take(caller(), lambda _: True, oldest=True)
         if guard is None:
             raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
+
         # As with `threading.Lock`, the block may have released the lock and acquired it again.
-        again = None if guard in self._held else self._acquired_after(guard)
+        reacquired = None
+        if guard not in self._held:
+            reacquired = self._acquired_after(guard)
+
         try:
-            if again is not None and not again.release() and error is None:
-                raise again._loss()
+            if reacquired is not None:
+                was_held = reacquired.release()
+                if not was_held and error is None:
+                    raise reacquired._loss()
         finally:
             guard.__exit__(kind, error, trace)
 

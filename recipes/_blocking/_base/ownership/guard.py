@@ -40,7 +40,9 @@ class GuardEvent(Checked):
         """Wait for the event. Return False if `timeout` seconds pass first."""
         limit = timeout_seconds(at_least_zero(timeout), None)
         until = math.inf if limit is None else clock.now() + limit
-        guard, mailbox = self._guard, Mailbox()
+
+        guard = self._guard
+        mailbox = Mailbox()
         guard._waiters.append(mailbox.post)
         try:
             # The keeper may be stalled, so wake up at the deadline. It is read before the event: if no time is left
@@ -51,8 +53,9 @@ class GuardEvent(Checked):
                     return False
                 mailbox.wait(min(left, guaranteed or math.inf))
                 guaranteed = guard.remaining()
+
             if guard.state is LeaseState.LOST and guard.cause != "forked":
-                guard._notice_loss()
+                guard._announce_loss_from_waiter()
             return True
         finally:
             guard._waiters.remove(mailbox.post)

@@ -47,6 +47,7 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
         """Stop watching. Calling this again has no effect."""
         if (running := self._stop()) is not None:
             running.stop()
+
         consumer, self._consumer = self._consumer, None
         # A callback that closes the view must not wait for itself.
         if consumer is not None and caller() is not self._consumer_caller:
@@ -54,6 +55,7 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
 
     @as_coroutine
     def _run_consumer(self, backend: Backend) -> None:
+        """Run `_consume` with a mailbox that is posted after every change."""
         self._consumer_caller = caller()
         if (following := self._following) is not None:
             with following.waking(Mailbox()) as changed:
@@ -78,12 +80,14 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
                 while True:
                     for change in run_blocking(follower.next(None)):
                         yield change
+
         following = self._followed()
         state = None
         with following.waking(Mailbox()) as changed:
             while not following.closed:
                 following.check()
-                before, state = state, following.follower.snapshot
+                before = state
+                state = following.follower.snapshot
                 for change in following.follower.diff(before, state):
                     yield change
                 changed.wait()
