@@ -38,17 +38,19 @@ class Contender:
 
 def lock_contenders(items: Iterable[KeyValue]) -> list[Contender]:
     """Describe the keys of a lock, oldest first. The first is the holder."""
-    return [_contender(position, item, "lock", position == 0) for position, item in enumerate(items)]
+    return [_contender(position, item, "lock", holds=position == 0) for position, item in enumerate(items)]
 
 
 def rwlock_contenders(name: bytes, items: Iterable[KeyValue]) -> list[Contender]:
     """Describe the keys of a read/write lock. Readers hold it unless a writer is ahead of them."""
-    contenders, behind_writer = [], False
+    contenders = []
+    behind_writer = False
     for position, item in enumerate(items):
-        writes = item.key.startswith(writers_of(name) + b"/")
-        holds = position == 0 if writes else not behind_writer
-        contenders.append(_contender(position, item, "write" if writes else "read", holds))
-        behind_writer = behind_writer or writes
+        if item.key.startswith(writers_of(name) + b"/"):
+            contenders.append(_contender(position, item, "write", holds=position == 0))
+            behind_writer = True
+        else:
+            contenders.append(_contender(position, item, "read", holds=not behind_writer))
     return contenders
 
 
@@ -57,11 +59,19 @@ def semaphore_contenders(items: Sequence[KeyValue]) -> list[Contender]:
     demands = [parse_demand(item.value) for item in items]
     holders = count_admitted(demands)
     return [
-        _contender(position, item, "permit", position < holders, demands[position].permits)
+        _contender(position, item, "permit", holds=position < holders, permits=demands[position].permits)
         for position, item in enumerate(items)
     ]
 
 
-def _contender(position: int, item: KeyValue, mode: str, holds: bool, permits: int = 0) -> Contender:
-    owner = parse_owner(item.value)
-    return Contender(position, owner, item.key, item.create_revision, item.lease, mode, holds, permits)
+def _contender(position: int, item: KeyValue, mode: str, *, holds: bool, permits: int = 0) -> Contender:
+    return Contender(
+        position=position,
+        owner=parse_owner(item.value),
+        key=item.key,
+        create_revision=item.create_revision,
+        lease=item.lease,
+        mode=mode,
+        holds=holds,
+        permits=permits,
+    )

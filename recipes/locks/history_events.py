@@ -38,6 +38,8 @@ _SENTENCES: Final = {  # for a lock, and for an election
 
 @dataclass(slots=True, eq=False)
 class _Contender:
+    """A holder or waiter at the revision that is being decoded."""
+
     queue_id: WaitQueueId
     item: KeyValue
     owner: OwnerInfo
@@ -58,12 +60,15 @@ class _Contender:
 
     @property
     def what(self) -> str:
+        """What it holds or waits for, as the object of a sentence."""
         name = as_text(self.queue_id.name)
         if self.queue_id.recipe == RWLOCKS:
-            return f"{name} for {'writing' if self.writes else 'reading'}"
+            purpose = "writing" if self.writes else "reading"
+            return f"{name} for {purpose}"
         if self.queue_id.recipe == SEMAPHORES:
             permits = parse_demand(self.item.value).permits
-            return f"{'a permit' if permits == 1 else f'{permits} permits'} of {name}"
+            amount = "a permit" if permits == 1 else f"{permits} permits"
+            return f"{amount} of {name}"
         return name
 
 
@@ -78,53 +83,72 @@ class LockDecoder(Decoder):
         self._queues: dict[WaitQueueId, dict[bytes, _Contender]] = {}  # each in order of arrival
 
     def prefixes(self, name: bytes) -> Iterable[bytes]:
-        """See `Decoder.prefixes`."""
+        """Return the prefixes of the read/write lock and the semaphore with this name."""
         return self.state_prefixes(name)
 
     def state_prefixes(self, name: bytes | None) -> Iterable[bytes]:
-        """See `Decoder.state_prefixes`."""
+        """Return the prefixes of read/write locks and semaphores. Locks and elections are not below ``coord/``."""
         return prefix_in(RWLOCKS, name), prefix_in(SEMAPHORES, name)
 
     def restore(self, revision: int, items: Sequence[KeyValue]) -> Iterator[HistoryEvent]:
-        """See `Decoder.restore`."""
+        """Rebuild the queues, and yield an event for each holder and waiter."""
         for item in sorted(items, key=lambda item: item.create_revision):
             self._add(item)
         for queue_id in self._queues:
             self._admit(queue_id)
-        for each in self._contenders.values():
-            yield self._event(revision, each, "holding" if each.holds else "waiting")
+
+        for contender in self._contenders.values():
+            action = "holding" if contender.holds else "waiting"
+            yield self._event(revision, contender, action)
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
-        """See `Decoder.decode`."""
-        predecessors: dict[WaitQueueId, str] = {}
+        """Yield an event for each changed contender, and then one for each waiter that has become a holder."""
+        predecessors: dict[
+            WaitQueueId, str
+        ] = {}  # the queues that have changed, each with the holder that left, if any
         for change in changes:
             known = self._contenders.get(change.item.key)
             if known is None:
                 if change.kind is EventKind.PUT and (added := self._add(change.item)):
                     predecessors.setdefault(added.queue_id, "")
-                    label = f" ({added.owner.label})" if added.owner.label and not added.has_custom_value else ""
+                    label = ""
+                    if added.owner.label and not added.has_custom_value:
+                        label = f" ({added.owner.label})"
                     yield self._event(revision, added, "requested", label, at=added.requested_at)
             elif change.kind is EventKind.PUT:
                 yield from self._update(revision, known, change.item)
             else:
-                yield (event := self._remove(revision, known))
-                predecessors[known.queue_id] = event.who if known.holds else predecessors.get(known.queue_id, "")
+                event = self._remove(revision, known)
+                yield event
+                if known.holds:
+                    predecessors[known.queue_id] = event.who
+                else:
+                    predecessors.setdefault(known.queue_id, "")
+
         for queue_id, predecessor in predecessors.items():
-            for each in self._admit(queue_id):
-                yield self._event(revision, each, "acquired", predecessor and f" after {predecessor}")
+            suffix = f" after {predecessor}" if predecessor else ""
+            for holder in self._admit(queue_id):
+                yield self._event(revision, holder, "acquired", suffix)
 
     def _add(self, item: KeyValue) -> _Contender | None:
+        """Append a new key to its queue. Return None if it is not a contender."""
         if (queue_id := wait_queue_of(item)) is None:
             return None
+
         added = _Contender(queue_id, item, parse_owner(item.value), is_candidate=False)
         added.is_candidate = not queue_id.recipe and (added.owner.candidate or added.has_custom_value)
-        self._contenders[item.key] = self._queues.setdefault(queue_id, {})[item.key] = added
+        self._contenders[item.key] = added
+        self._queues.setdefault(queue_id, {})[item.key] = added
         return added
 
     def _update(self, revision: int, known: _Contender, item: KeyValue) -> Iterator[HistoryEvent]:
-        before, known.item, known.owner = known.item, item, parse_owner(item.value)
+        """Record a contender's new value, and yield the event that explains it."""
+        before = known.item
+        known.item = item
+        known.owner = parse_owner(item.value)
         if item.value == before.value:
             return
+
         if not item.value.startswith(HANDED_OVER):
             known.is_candidate = not known.queue_id.recipe
             yield self._event(revision, known, "proclaimed")
@@ -134,42 +158,74 @@ class LockDecoder(Decoder):
             yield self._event(revision, known, "adopted", at=known.requested_at)
 
     def _remove(self, revision: int, gone: _Contender) -> HistoryEvent:
+        """Remove a contender from its queue, and return the event that says how it left."""
         queue = self._queues[gone.queue_id]
-        del self._contenders[gone.item.key], queue[gone.item.key]
+        del self._contenders[gone.item.key]
+        del queue[gone.item.key]
         if not queue:
             del self._queues[gone.queue_id]
+
         lease_ended = self._leases.has_ended(gone.item.lease)
         reason = f": {self._leases.describe_end()}" if lease_ended else ""
         if not gone.holds:
-            return self._event(revision, gone, "withdrew", reason)
-        action = "ended" if lease_ended is None else "lease_ended" if lease_ended else "released"
+            action = "withdrew"
+        elif lease_ended is None:
+            action = "ended"
+        elif lease_ended:
+            action = "lease_ended"
+        else:
+            action = "released"
         return self._event(revision, gone, action, reason)
 
     def _admit(self, queue_id: WaitQueueId) -> list[_Contender]:
         """Mark and return the waiters that have become holders."""
-        queue, count = self._queues.get(queue_id, {}).values(), 1
+        queue = self._queues.get(queue_id, {}).values()
         if queue_id.recipe == SEMAPHORES:
-            count = count_admitted(parse_demand(each.item.value) for each in queue)
+            holders = count_admitted(parse_demand(contender.item.value) for contender in queue)
         elif queue_id.recipe == RWLOCKS:
-            count = max(1, sum(1 for _ in takewhile(lambda each: not each.writes, queue)))
-        admitted = [each for each in islice(queue, count) if not each.holds]
-        for each in admitted:
-            each.holds = True
+            leading_readers = list(takewhile(lambda contender: not contender.writes, queue))
+            holders = max(1, len(leading_readers))
+        else:
+            holders = 1
+
+        admitted = [contender for contender in islice(queue, holders) if not contender.holds]
+        for contender in admitted:
+            contender.holds = True
         return admitted
 
-    def _event(self, revision: int, of: _Contender, action: str, suffix: str = "", at: float = 0.0) -> HistoryEvent:
-        item, owner = of.item, of.owner
-        process = ProcessInfo(owner.host, owner.pid) if owner.client else self._leases.processes.get(item.lease)
+    def _event(
+        self, revision: int, contender: _Contender, action: str, suffix: str = "", at: float = 0.0
+    ) -> HistoryEvent:
+        """Return an event about a contender. `suffix` is appended to its sentence."""
+        item = contender.item
+        owner = contender.owner
+
+        # Name the process from the key's value, or else from the process key of its lease.
+        process: ProcessInfo | None
+        if owner.client:
+            process = ProcessInfo(owner.host, owner.pid)
+        else:
+            process = self._leases.processes.get(item.lease)
         who = str(process or f"lease {item.lease:x}")
-        if of.has_custom_value:
-            value = as_text(_URL_PASSWORD.sub(rb"\1@", item.value[:_MAX_URL_LENGTH])[:_MAX_VALUE_LENGTH])
+        if contender.has_custom_value:
+            without_password = _URL_PASSWORD.sub(rb"\1@", item.value[:_MAX_URL_LENGTH])
+            value = as_text(without_password[:_MAX_VALUE_LENGTH])
             who = f"{value} on {process}" if process else value
+
+        lock_sentence, election_sentence = _SENTENCES[action]
+        if contender.is_candidate:
+            kind = "election"
+            sentence = election_sentence
+        else:
+            kind = _KINDS[contender.queue_id.recipe]
+            sentence = lock_sentence
+
         return new_event(
             revision,
-            "election" if of.is_candidate else _KINDS[of.queue_id.recipe],
-            as_text(of.queue_id.name),
-            action,
-            _SENTENCES[action][of.is_candidate].format(who=who, what=of.what) + suffix,
+            kind=kind,
+            name=as_text(contender.queue_id.name),
+            action=action,
+            message=sentence.format(who=who, what=contender.what) + suffix,
             by=process,
             who=who,
             at=at,

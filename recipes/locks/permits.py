@@ -24,8 +24,11 @@ class Demand(NamedTuple):
 
 def parse_demand(value: bytes) -> Demand:
     """Parse the value of a key. A foreign value takes one permit, and has a limit of 0, which restricts nobody."""
-    found = _DEMAND.search(value)  # parsing the JSON of a few hundred holders would take longer than the request
-    return Demand(0) if found is None else Demand(int(found[1]), int(found[2]))
+    match = _DEMAND.search(value)  # parsing the JSON of a few hundred holders would take longer than the request
+    if match is None:
+        return Demand(limit=0)
+    limit, permits = match.groups()
+    return Demand(int(limit), int(permits))
 
 
 def count_admitted(queue: Iterable[Demand]) -> int:
@@ -34,7 +37,8 @@ def count_admitted(queue: Iterable[Demand]) -> int:
     Each of them needs the permits up to and including its own to fit into its own limit, and nobody overtakes. Keys are
     only ever added at the end, so a holder never becomes a waiter again.
     """
-    admitted = used = 0
+    admitted = 0
+    used = 0
     for limit, permits in queue:
         used += permits
         if admitted and 0 < limit < used:  # the oldest always holds, even if its value makes no sense

@@ -50,6 +50,7 @@ class LockBase(Guarded[A]):
         label: str | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+
         self._max_hold = None if max_hold is None else seconds(max_hold, "max_hold")
         if self._max_hold == 0:
             raise UsageError("max_hold must be greater than 0; pass None for no limit")
@@ -87,16 +88,20 @@ class LockBase(Guarded[A]):
         return self._acquire_for(self._caller(), blocking, timeout)
 
     def _acquire_for(self, caller: object, blocking: bool, timeout: Timeout) -> A | Literal[False]:
+        """Do the work of `acquire` on behalf of a thread, a task or an owner."""
         if not blocking and timeout not in (DEFAULT, None, -1):
             raise UsageError("cannot specify a timeout for a non-blocking call")
         caller = caller or self._caller()
+
         if blocking and timeout is DEFAULT:
             guard = self._acquire(self._timeout, caller)
         else:
+            wait_time = self._wait_time(timeout) if blocking else 0
             try:
-                guard = self._acquire(self._wait_time(timeout) if blocking else 0, caller, name_holder=False)
+                guard = self._acquire(wait_time, caller, name_holder=False)
             except LockTimeout:
                 return False
+
         guard._kept_in = weakref.ref(self._held)
         guard._retain(self)
         self._held[guard] = caller  # last, so garbage collection releases the guard after an earlier Ctrl-C
@@ -123,6 +128,7 @@ class LockBase(Guarded[A]):
         return run_blocking(guard._release())
 
     def _not_owner(self) -> NotOwner:
+        """Return the error for a release by a caller that holds nothing through this object."""
         if any(guard not in self._held for guard in live_guards(self._scopes())):
             text = "is held by this process through a different object; release it through that object or its guard"
         else:
@@ -151,7 +157,8 @@ class LockBase(Guarded[A]):
         Raises:
             RequestError: If the request fails.
         """
-        return next(iter(self._contenders(timeout)), None)
+        contenders = self._contenders(timeout)
+        return contenders[0] if contenders else None
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function so that each call holds the lock. The name may refer to arguments: ``"user/{id}"``.
@@ -188,7 +195,9 @@ class LockBase(Guarded[A]):
     def _held_by(self, backend: Backend, terms: LockTerms) -> str | None:
         """Return the name of a lock that the caller holds and that may block this one."""
         own = own_guards(backend, terms)
-        return own[0].name if len(own) >= self._capacity() else None
+        if len(own) < self._capacity():
+            return None
+        return own[0].name
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, lock_rules(self._key))
@@ -198,36 +207,47 @@ class LockBase(Guarded[A]):
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        return lock_contenders(run_blocking(self._queue(backend).contenders(call_deadline(backend, timeout), limit)))
+        items = run_blocking(self._queue(backend).contenders(call_deadline(backend, timeout), limit))
+        return lock_contenders(items)
 
     @staticmethod
     def _wait_time(timeout: Timeout) -> Timeout:
+        """Convert the timeout of `acquire`. As in `threading.Lock`, -1 waits forever."""
         return None if timeout == -1 else timeout
 
     def _describe(self, task: str | None = None) -> bytes:
         """Return the value of the caller's key."""
         description = describe_caller(self._client, task)
-        return description if self._label is None else with_fields(description, label=self._label)
+        if self._label is None:
+            return description
+        return with_fields(description, label=self._label)
 
     def _contend(self, backend: Backend, options: AcquireOptions, terms: LockTerms) -> A:
+        """Wait in the lock's queue and return the guard. This is the step in which the kinds of locks differ."""
         hold = run_blocking(self._queue(backend).take(self._describe(), options))
         return self._guard(hold, self.name, self._on_lost, terms)
 
     def _acquire(self, timeout: Timeout, caller: object, *, name_holder: bool = True) -> A:
-        backend, terms = self._client._backend, LockTerms(caller, self._scopes(), self._max_hold)
+        """Wait for the lock on behalf of `caller`. With `name_holder`, a timeout costs a read to say who holds it."""
+        backend = self._client._backend
+        terms = LockTerms(caller, self._scopes(), self._max_hold)
         held_by_caller = functools.partial(self._held_by, backend, terms)
         options = acquire_options(backend, self._ttl, timeout)._replace(held_by_caller=held_by_caller)
+
         try:
             return self._contend(backend, options, terms)
         except LockTimeout as late:
-            raise (self._with_holder(late) if name_holder else late) from None
+            if name_holder:
+                raise self._with_holder(late) from None
+            raise late from None
         except CertificateError as error:
             raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
 
     def _with_holder(self, late: LockTimeout) -> LockTimeout:
         """Add the holder to the error. Neither a failed read nor an invalid stored time may mask the timeout."""
         with suppress(CoordError, IndexError, ValueError, OverflowError, OSError):
-            owner = (self._contenders(PROBE_SECONDS, HOLDER_KEYS))[0].owner
+            contenders = self._contenders(PROBE_SECONDS, HOLDER_KEYS)
+            owner = contenders[0].owner
             if owner.host:
                 since = datetime.fromtimestamp(owner.since).isoformat(" ", "seconds")
                 text = f"{late}; it is held by {owner}, which requested it at {since}"

@@ -29,8 +29,9 @@ class _Side(LockBase[Guard]):
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        everybody = WaitQueue(backend, writer_rules(self._key))
-        return rwlock_contenders(self._key, run_blocking(everybody.contenders(call_deadline(backend, timeout), limit)))
+        both_sides = WaitQueue(backend, writer_rules(self._key))
+        items = run_blocking(both_sides.contenders(call_deadline(backend, timeout), limit))
+        return rwlock_contenders(self._key, items)
 
 
 class ReadLock(_Side):

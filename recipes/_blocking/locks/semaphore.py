@@ -87,11 +87,10 @@ class Semaphore(LockBase[Permit]):
         return PermitQueue(backend, self._key, self._demand)
 
     def _locked(self, timeout: Timeout) -> bool:
-        queue = [parse_demand(each.owner.raw) for each in self._contenders(timeout)]
+        queue = [parse_demand(contender.owner.raw) for contender in self._contenders(timeout)]
         return not self._queue(self._client._backend).admits(queue)
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
-        return semaphore_contenders(
-            run_blocking(self._queue(backend).contenders(call_deadline(backend, timeout), limit))
-        )
+        items = run_blocking(self._queue(backend).contenders(call_deadline(backend, timeout), limit))
+        return semaphore_contenders(items)
