@@ -9,13 +9,20 @@ from typing import Any
 from coord._backend.backend import Backend
 from coord._core.callables import call
 from coord._core.coroutines import run_blocking
-from coord._core.error_groups import TRANSIENT
-from coord._core.subtasks import call_in_subtask, ended_itself
-from coord.errors import ClosedError, ClusterReset, LeadershipLost, NotOwner
+from coord._core.subtasks import call_in_subtask
+from coord.errors import ClusterReset
 from coord.recipes._base.ownership.guard import lost_on_close
 from coord.recipes._base.retry import grace_period_end
 from coord.recipes._blocking.election.leadership import Leadership
-from coord.recipes.election.leader_only import MAX_RESTART_SECONDS, Campaign, R, _restart_delay, logger
+from coord.recipes.election.leader_only import (
+    _ERRORS_OF_A_LOSS,
+    MAX_RESTART_SECONDS,
+    Campaign,
+    R,
+    _is_shutdown,
+    _restart_delay,
+    logger,
+)
 
 
 def work_as_leader(
@@ -26,13 +33,25 @@ def work_as_leader(
     ttl: float,
     restart: bool,
 ) -> R:
-    """Campaign and call the function until it returns with leadership intact, or raises without `restart`."""
+    """Campaign and call the function, term after term, until it returns with leadership intact.
+
+    What follows a term depends on how the function has ended::
+
+        it returned, and leadership was intact            return its result
+        it returned after leadership had ended            campaign again
+        it raised `ClusterReset`                          campaign again, after the grace period
+        it raised an error that a loss explains           campaign again
+        it was cancelled, interrupted or stopped          raise
+        it raised anything else                           with `restart`, log it, wait and campaign again; else raise
+    """
     invoke: Callable[..., Any] = call_in_subtask if restart else call
     failures = 0
     while True:
         leader = run_blocking(campaign())
-        elected_at, delay = backend.now(), 0.0
+        elected_at = backend.now()
+        delay = 0.0
         lost = True  # in case it is lost before the block is entered
+
         try:
             with leader:
                 with lost_on_close(backend, leader):
@@ -46,12 +65,17 @@ def work_as_leader(
         except ClusterReset as error:  # One of the function's requests can reveal the loss before `lost` is set.
             logger.warning("the leader of %r was interrupted and will resume: %s", leader.name, error)
         except BaseException as error:
-            if isinstance(error, SystemExit) or not ended_itself(error):
+            if _is_shutdown(error, lost=lost):
                 raise
-            if not (lost and isinstance(error, (LeadershipLost, NotOwner, *TRANSIENT))):
-                if not restart or (lost and isinstance(error, ClosedError)):
+            explained_by_loss = lost and isinstance(error, _ERRORS_OF_A_LOSS)
+            if not explained_by_loss:
+                if not restart:
                     raise
-                failures = 1 if backend.now() - elected_at > MAX_RESTART_SECONDS else failures + 1
+                if backend.now() - elected_at > MAX_RESTART_SECONDS:
+                    failures = 0
+                failures += 1
                 delay = _restart_delay(failures)
                 logger.exception("the leader of %r failed and will campaign again in %.1f s", leader.name, delay)
-        run_blocking(backend.sleep(until=max(backend.now() + delay, grace_period_end(backend, ttl))))
+
+        resume_at = max(backend.now() + delay, grace_period_end(backend, ttl))
+        run_blocking(backend.sleep(until=resume_at))
