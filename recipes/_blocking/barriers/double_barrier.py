@@ -51,7 +51,9 @@ class DoubleBarrier(DoubleBarrierBase):
         try:
             if not acquired or self._party is not None:
                 raise UsageError(f"{self!r} has already been entered; each party needs its own object")
-            self._party = run_blocking(wait_on(self, self._timeout if timeout is None else timeout, self._enter))
+
+            limit = self._timeout if timeout is None else timeout
+            self._party = run_blocking(wait_on(self, limit, self._enter))
         finally:
             if acquired:
                 self._entering.release()
@@ -70,6 +72,7 @@ class DoubleBarrier(DoubleBarrierBase):
         party, self._party = self._party, None
         if party is None:
             raise NotOwner(f"{self!r} has not been entered")
+
         run_blocking(wait_on(self, limit, partial(self._leave, party)))
         return True
 

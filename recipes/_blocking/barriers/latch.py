@@ -54,7 +54,9 @@ class Latch(Named):
             CallTimeout: If the server is unreachable. The call was not counted.
             OutcomeUnknown: If the call may have been counted.
         """
-        return run_blocking(self._stored.count_down(check_int(n, "n", minimum=1), self._deadline(timeout)))
+        stored = self._stored
+        steps = check_int(n, "n", minimum=1)
+        return run_blocking(stored.count_down(steps, self._deadline(timeout)))
 
     def wait(self, timeout: Duration | None = None) -> Literal[True]:
         """Wait until the count is 0, and return True.
