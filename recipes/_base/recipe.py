@@ -1,4 +1,4 @@
-"""The client interface used by recipes, and deadline helpers."""
+"""The base class of named recipes, what recipes need of their client, and the deadlines of their calls."""
 
 from __future__ import annotations
 

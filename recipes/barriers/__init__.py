@@ -1,1 +1,11 @@
-"""Barrier, double barrier, event and countdown latch."""
+"""Recipes in which processes wait for each other. Each file has both the algorithm and the public class.
+
+Start with `barrier.py`.
+
+::
+
+    barrier          N parties wait until all have arrived, round after round
+    double_barrier   N parties enter a block together, and leave it together
+    latch            waiters are released when a count reaches zero
+    event            a flag that can be set, cleared and waited for
+"""
