@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial, partialmethod
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import urlsplit
 
 import grpc
@@ -57,28 +57,43 @@ _STATES: Final = {state.value[0]: state for state in ChannelConnectivity}
 Options = Sequence[tuple[str, Any]]
 
 
+class _Connection(NamedTuple):
+    """A gRPC channel and the addresses that it was opened for. One object, so that threads replace both together."""
+
+    target: str = ""
+    channel: Any = None
+
+
 class _ServiceChannel:
     """The methods that stubs use. Each call goes through the channel to the current instances."""
 
     _grpc: Any
 
     def __init__(self, view: Any, idempotent: Iterable[str], credentials: Any, options: Options) -> None:
-        self._view, self._credentials = view, credentials
+        self._view = view
+        self._credentials = credentials
         self._options = list((_default_options(view.service, idempotent) | dict(options)).items())
         self._resolved: object = None  # the instances and DNS period that `_current` was built for
-        self._current: tuple[str, Any] = ("", None)
+        self._current = _Connection()
 
     def _newest(self) -> Any:
-        """The gRPC channel, or None if no instance has been seen yet or the service is drained."""
-        instances, period = resolved = self._view.instances, time.monotonic() // DNS_SECONDS
-        if resolved != self._resolved:
-            target = _target(each for one in instances if one.available for each in _resolve(one.address, period))
-            if target and target != self._current[0]:  # if none is registered, the previous ones may still respond
-                self._current = target, self._connect(target)
-            elif not target and any(one.drained for one in instances):
-                self._disconnect()
-            self._resolved = resolved
-        return self._current[1]
+        """Return the gRPC channel, or None if no instance has been seen yet or the service is drained."""
+        instances = self._view.instances
+        period = time.monotonic() // DNS_SECONDS
+        if (instances, period) == self._resolved:
+            return self._current.channel
+
+        available = (instance for instance in instances if instance.available)
+        target = _target(address for instance in available for address in _resolve(instance.address, period))
+
+        # Without a target the old channel stays, because its instances may still respond. Only a drain ends it.
+        if target and target != self._current.target:
+            self._current = _Connection(target, self._connect(target))
+        elif not target and any(instance.drained for instance in instances):
+            self._disconnect()
+
+        self._resolved = (instances, period)
+        return self._current.channel
 
     def _connect(self, target: str) -> Any:
         if self._credentials is None:
@@ -86,12 +101,13 @@ class _ServiceChannel:
         return self._grpc.secure_channel(target, self._credentials, self._options)
 
     def _disconnect(self) -> None:
-        self._current = ("", None)
+        self._current = _Connection()
 
     def get_state(self, try_to_connect: bool = False) -> Any:
         """The `grpc.ChannelConnectivity`: READY if at least one instance is connected."""
         if (channel := self._newest()) is None:
             return ChannelConnectivity.TRANSIENT_FAILURE
+
         # A blocking channel has no public getter, and its `subscribe` starts a thread that keeps it open.
         return _STATES[channel._channel.check_connectivity_state(try_to_connect)]
 
@@ -107,10 +123,11 @@ class _ServiceChannel:
     stream_stream = partialmethod(_method, "stream_stream")
 
     def _call(self, method: _Method, style: str, /, *arguments: Any, **options: Any) -> Any:
+        """Start a call. `style` is the attribute of gRPC's method to use: "__call__", "with_call" or "future"."""
         if options.get("wait_for_ready"):
             if not self._ready():
                 return self._call_when_ready(method, style, arguments, options)
-            options["wait_for_ready"] = False
+            options["wait_for_ready"] = False  # gRPC must not wait for a channel that may be replaced
         return self._call_now(method, style, arguments, options)
 
     def _call_now(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
@@ -119,9 +136,12 @@ class _ServiceChannel:
         return getattr(method.bind(channel), style)(*arguments, **options)
 
     def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
-        began, deadline = time.monotonic(), _deadline(options)
+        """Block until an instance is connected or the deadline has passed, and then start the call."""
+        began = time.monotonic()
+        deadline = _deadline(options)
         while not self._ready() and time.monotonic() < deadline:
             time.sleep(_pause(began, deadline))
+
         return self._call_now(method, style, arguments, _after_waiting(options, deadline))
 
 
@@ -146,14 +166,17 @@ class Channel(_ServiceChannel):
             self._subscribers.remove(callback)
 
     def _notify(self, callback: Callable[[Any], object], try_to_connect: bool) -> None:
+        """Poll the state and report each change, until the callback is unsubscribed or the channel is closed."""
         reported = None
         while callback in self._subscribers and reported is not ChannelConnectivity.SHUTDOWN:
             try:
                 state = self.get_state(try_to_connect)
             except ClosedError:
                 state = ChannelConnectivity.SHUTDOWN
+
             if state is not reported:
-                notify(callback, reported := state)
+                reported = state
+                notify(callback, state)
             time.sleep(POLL_SECONDS)
 
     def close(self) -> None:
@@ -188,32 +211,41 @@ class AsyncChannel(_ServiceChannel):
 
         async def intercept(_self: object, _continuation: object, _details: object, request: Any) -> Any:
             await self._wait_until_ready(deadline)
+            # The request is passed by position, also if the caller named it `request` or `request_iterator`.
             rest = {name: value for name, value in options.items() if not name.startswith("request")}
             return self._call_now(method, style, [request], _after_waiting(rest, deadline))
 
+        # gRPC has an interceptor class for each kind of call, such as UnaryUnaryClientInterceptor for "unary_unary".
         base = getattr(grpc.aio, f"{method.kind.title().replace('_', '')}ClientInterceptor")
         interceptor = type("WaitForReady", (base,), {f"intercept_{method.kind}": intercept})()
-        return method.bind(grpc.aio.insecure_channel("unix:unused", interceptors=[interceptor]))(*arguments, **options)
+
+        # The interceptor never continues on this channel, so its address does not matter.
+        placeholder = grpc.aio.insecure_channel("unix:unused", interceptors=[interceptor])
+        return method.bind(placeholder)(*arguments, **options)
 
 
 class _Method:
-    """A method of a stub."""
+    """A method of a stub. `bind` returns the same method of a gRPC channel."""
 
     def __init__(self, channel: _ServiceChannel, kind: str, bind: Callable[[Any], Any]) -> None:
-        self.kind, self.bind = kind, bind
+        self.kind = kind
+        self.bind = bind
         self._call = partial(channel._call, self)
-        self.with_call, self.future = partial(self._call, "with_call"), partial(self._call, "future")
+        self.with_call = partial(self._call, "with_call")
+        self.future = partial(self._call, "future")
 
     def __call__(self, *arguments: Any, **options: Any) -> Any:
         return self._call("__call__", *arguments, **options)
 
 
 def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
+    """Return the channel arguments that balance calls, eject failing instances and retry the idempotent methods."""
     names = [dict(zip(("service", "method"), name.split("/"), strict=False)) for name in idempotent]
     config = {
         "loadBalancingConfig": [{"outlier_detection_experimental": OUTLIER_DETECTION}, {"round_robin": {}}],
         "methodConfig": [{"name": names, "retryPolicy": RETRIES}] if names else [],
     }
+
     return {
         "grpc.service_config": json.dumps(config),
         "grpc.default_authority": service + DOMAIN,
@@ -222,7 +254,10 @@ def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
 
 
 def _deadline(options: dict[str, Any]) -> float:
-    return math.inf if options.get("timeout") is None else time.monotonic() + options["timeout"]
+    timeout: float | None = options.get("timeout")
+    if timeout is None:
+        return math.inf
+    return time.monotonic() + timeout
 
 
 def _pause(began: float, deadline: float) -> float:
@@ -243,7 +278,8 @@ def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
     """The IP addresses and the port of an instance. `period` is only used to expire the cache."""
     try:
         parts = urlsplit(f"//{address}")
-        return [found[4][:2] for found in socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)]
+        results = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
+        return [socket_address[:2] for *_, socket_address in results]  # an IPv6 address has two more fields
     except (OSError, ValueError) as error:
         logger.warning("skipping the instance at %r: %s", address, error)
         return []
@@ -252,6 +288,12 @@ def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
 def _target(addresses: Iterable[tuple[str, int]]) -> str:
     """A gRPC target. It can list only one address family, so in a mixed list IPv4 addresses are mapped to IPv6."""
     unique = sorted(set(addresses))
-    if any(":" in host for host, _ in unique):
-        return "ipv6:" + ",".join(f"[{'' if ':' in host else '::ffff:'}{host}]:{port}" for host, port in unique)
-    return "ipv4:" + ",".join(f"{host}:{port}" for host, port in unique) if unique else ""
+    if not unique:
+        return ""
+    if not any(":" in host for host, _ in unique):
+        return "ipv4:" + ",".join(f"{host}:{port}" for host, port in unique)
+    return "ipv6:" + ",".join(f"[{_as_ipv6(host)}]:{port}" for host, port in unique)
+
+
+def _as_ipv6(host: str) -> str:
+    return host if ":" in host else f"::ffff:{host}"

@@ -31,6 +31,7 @@ def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T
         try:
             return request()
         except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded, ClusterReset, LeaseLost, NotOwner) as error:
+            # An outage can last for many attempts, so log only when the kind of error changes.
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("the leader of %r cannot start work: %s", leader.name, error)

@@ -50,6 +50,7 @@ class RequestLocks:
         """
         if SCOPE_KEY not in scope:
             raise UsageError("create lock dependencies before startup, and call coordinator.lifespan(app)")
+
         locks: RequestLocks = scope[SCOPE_KEY]
         return locks
 
@@ -59,14 +60,15 @@ class RequestLocks:
         self._guards.append(guard)
 
     async def run(self, app: ASGIApp, scope: Scope, receive: Receive) -> None:
-        """Handle the request."""
+        """Handle the request, and then release its locks."""
         scope[SCOPE_KEY] = self
         try:
             async with self._blocks:
                 with self._cancel_scope:
                     await app(scope, receive, self._intercept)
         except LockLost as error:
-            if not self._responded or error.name not in (guard.name for guard in self._guards):
+            is_own_lock = any(guard.name == error.name for guard in self._guards)
+            if not self._responded or not is_own_lock:
                 raise  # the server must not pass off an incomplete response as a complete one
             logger.error("a request has sent its response, but its %s", error, exc_info=error)
 
@@ -74,10 +76,12 @@ class RequestLocks:
         """Propagate the caller's cancellation to the task in `run`."""
         self._abandoned = True
         task.add_done_callback(_log_failure)
+
         if self._guards or anyio.current_effective_deadline() == -math.inf:
             self._cancel_scope.cancel()  # unlike Task.cancel(), this waits for worker threads
         else:
             task.cancel()
+
         with anyio.CancelScope(shield=True):
             await asyncio.wait([task], timeout=UNWIND_SECONDS if self._guards else None)
 
@@ -85,10 +89,12 @@ class RequestLocks:
         """Send a message, unless it starts a response although a lock is known to be lost."""
         if self._abandoned:
             return  # the code that cancelled the request sends the response
+
         if message["type"] == "http.response.start":
             for guard in self._guards:
                 if guard.lost:
                     guard.check()
+
         await self._send(message)
         if message["type"] in ("http.response.body", "http.response.pathsend"):
             self._responded = not message.get("more_body")
@@ -107,10 +113,13 @@ class LockMiddleware:
         self._running = running
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        locks, context = RequestLocks(send), contextvars.copy_context()
+        locks = RequestLocks(send)
+        context = contextvars.copy_context()
         task = asyncio.create_task(locks.run(self.app, scope, receive), context=context)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
+
+        # Unlike `await task`, this does not pass a cancellation on to the task.
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
@@ -119,7 +128,8 @@ class LockMiddleware:
         finally:
             for variable, value in context.items():  # outer middleware may read what the endpoint has set
                 variable.set(value)
-        task.result()
+
+        task.result()  # raises the exception of the request, if any
 
 
 @asynccontextmanager
@@ -129,6 +139,7 @@ async def request_locks(app: object) -> AsyncIterator[None]:
     originals = [(router, router.middleware_stack) for router in _routers(app)]
     for router, original in originals:
         router.middleware_stack = LockMiddleware(original, running)
+
     try:
         yield
     finally:

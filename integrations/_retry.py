@@ -61,10 +61,12 @@ class Attempts:
         self.failed()
         if sent and not (method.upper() in IDEMPOTENT and rereadable):
             return False
-        others = [each for each in self._view.instances if each.available and each not in self._tried]
-        if not others or len(self._tried) == TRIES:
+
+        untried = [instance for instance in self._view.instances if instance.available and instance not in self._tried]
+        if not untried or len(self._tried) == TRIES:
             return False
-        self._tried.append(random.choice(others))
+
+        self._tried.append(random.choice(untried))
         return True
 
 
@@ -89,14 +91,16 @@ class Services:
         if view is None:
             opened = coord.discover(service).__enter__()
             view = self._views.setdefault(service, opened)
-            if view is not opened:
+            if view is not opened:  # another thread was faster
                 opened.close()
+
         return Attempts(view, view.pick())
 
     def close(self) -> None:
         """Close the views."""
         while self._views:
-            self._views.popitem()[1].close()
+            _, view = self._views.popitem()
+            view.close()
 
 
 class AsyncServices:
@@ -111,11 +115,13 @@ class AsyncServices:
         if view is None:
             opened = await aio.discover(service).__aenter__()
             view = self._views.setdefault(service, opened)
-            if view is not opened:
+            if view is not opened:  # another task was faster
                 await opened.close()
+
         return Attempts(view, await view.pick())
 
     async def close(self) -> None:
         """Close the views."""
         while self._views:
-            await self._views.popitem()[1].close()
+            _, view = self._views.popitem()
+            await view.close()

@@ -31,8 +31,10 @@ def middleware() -> aiohttp.ClientMiddlewareType:
     async def send(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         if not (service := service_of(request.url.host)):
             return await handler(request)
+
         attempts = await services.attempts(service)
         request.server_hostname = request.url.host  # the certificate names the service, not the address
+
         while True:
             instance = URL(f"//{attempts.address}")
             request.url = request.url.with_host(str(instance.host)).with_port(instance.port)
@@ -41,7 +43,8 @@ def middleware() -> aiohttp.ClientMiddlewareType:
             except (*UNSENT, *BROKEN) as error:
                 await request.close()  # waits until the body is no longer being read
                 rereadable = not (request.body and request.body.consumed)
-                if not attempts.another(request.method, sent=not isinstance(error, UNSENT), rereadable=rereadable):
+                sent = not isinstance(error, UNSENT)
+                if not attempts.another(request.method, sent=sent, rereadable=rereadable):
                     raise
             except TimeoutError:
                 attempts.failed()

@@ -66,33 +66,41 @@ def upgrade_once(
         return script._upgrade_revs(revision, heads)  # private, but what `alembic upgrade` calls
 
     def missing(heads: Any, context: MigrationContext) -> list[Any]:
+        """Return the steps that the database lacks. There are none if a newer application has migrated it."""
         ancestors = _known_ancestors(script, heads, lock or _database(context))
+        # The two sets differ if the database is at a revision that this application does not have.
         if ancestors and ancestors != set(heads) and not steps_from(tuple(ancestors)):
             logger.warning("the database is at %s, which is newer than this application", ", ".join(heads))
             return []
         return steps_from(heads)
 
     def run(steps: Callable[..., Any], **options: Any) -> None:
+        """Run ``env.py``. Alembic calls `steps` for each database, and applies the migrations that it returns."""
         with _enabled_loggers(), EnvironmentContext(settings, script, fn=steps, destination_rev=revision, **options):
             script.run_env()
 
     def compare(heads: Any, context: MigrationContext) -> list[Any]:
+        """Record whether a database is behind, and apply nothing."""
         database = _database(context)
         behind[database] = bool(missing(heads, context)) or behind.get(database, False)  # tenants can share a database
         return []
 
     def upgrade(heads: Any, context: MigrationContext) -> Iterator[Any]:
+        """Yield the missing steps, and check the lock after each."""
         for step in missing(heads, context):
             # Recorded first, because an old replica may start as soon as the step is committed.
             key = _parents_key(lock or _database(context), step.info.up_revision_id)
             held.put(key, json.dumps(step.info.down_revision_ids))
+
             yield step
             held.check()
 
     run(compare, dont_mutate=True)
-    if any(behind.values()):
-        with coord.lock(lock or f"migrations/{','.join(behind)}", timeout=timeout, ttl=ttl) as held:
-            run(upgrade)
+    if not any(behind.values()):
+        return
+
+    with coord.lock(lock or f"migrations/{','.join(behind)}", timeout=timeout, ttl=ttl) as held:
+        run(upgrade)
 
 
 def _database(context: MigrationContext) -> str:
@@ -106,19 +114,30 @@ def _parents_key(database: str, revision: str) -> str:
 
 def _known_ancestors(script: ScriptDirectory, heads: Sequence[str], database: str) -> set[str] | None:
     """Replace the revisions that `script` does not have by their ancestors. Return None if one was not recorded."""
-    known, visited, pending = {each.revision for each in script.walk_revisions()}, set[str](), set(heads)
+    known = {migration.revision for migration in script.walk_revisions()}
+    visited: set[str] = set()
+    pending = set(heads)
+
     while unknown := pending - known - visited:
-        visited.add(revision := unknown.pop())
-        if (parents := coord.default_client().get(_parents_key(database, revision))) is None:
+        revision = unknown.pop()
+        visited.add(revision)
+        parents = coord.default_client().get(_parents_key(database, revision))
+        if parents is None:
             return None
         pending.update(json.loads(parents.value))
+
     return pending & known
 
 
 def _read_config(path: Path) -> Config:
-    ini, toml = (
-        (path.with_name("alembic.ini"), path) if path.suffix == ".toml" else (path, path.with_name("pyproject.toml"))
-    )
+    """Read ``alembic.ini`` and ``pyproject.toml`` from one directory. `path` is either of them."""
+    if path.suffix == ".toml":
+        ini = path.with_name("alembic.ini")
+        toml = path
+    else:
+        ini = path
+        toml = path.with_name("pyproject.toml")
+
     return Config(ini, toml_file=toml if toml.exists() else "pyproject.toml")
 
 

@@ -71,8 +71,10 @@ def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
     """
     if "_process_jobs" in vars(scheduler):
         raise UsageError("lead() was already called for this scheduler")
+
     gate = _Gate(scheduler, coord.election(name, ttl=ttl))
     scheduler._process_jobs = gate.process_jobs  # private, but every scheduler class starts its jobs through it
+
     changes = EVENT_SCHEDULER_STARTED | EVENT_SCHEDULER_PAUSED | EVENT_SCHEDULER_RESUMED | EVENT_SCHEDULER_SHUTDOWN
     scheduler.add_listener(gate.update_campaign, changes)
     gate.update_campaign()
@@ -87,15 +89,29 @@ class _OneOffRuns:
     runs: list[tuple[float, str, str]]
 
     def adding(self, jobs: list[Job]) -> _OneOffRuns:
+        """Return a copy that includes the one-off jobs among `jobs`."""
         new = [(job.next_run_time.timestamp(), job.name, job.id) for job in jobs if _is_one_off(job)]
-        runs = sorted([*self.runs, *new], key=lambda run: run[0])
-        since = max([self.since, *(run[0] for run in runs[:-MAX_ONE_OFF_RUNS])])
-        return _OneOffRuns(since, runs[-MAX_ONE_OFF_RUNS:])
+        runs = sorted([*self.runs, *new], key=_due_time)
+
+        # Forget the oldest runs. The record is then complete only for later due times.
+        forgotten = runs[:-MAX_ONE_OFF_RUNS]
+        since = max([self.since, *map(_due_time, forgotten)])
+        return _OneOffRuns(since=since, runs=runs[-MAX_ONE_OFF_RUNS:])
 
     def may_include(self, job: Job) -> bool:
-        """Default ids are random, so jobs with the same name and due time also count as the same job."""
+        """Return whether a leader may have started this job.
+
+        Default ids are random, so jobs with the same name and due time also count as the same job.
+        """
         due = job.next_run_time.timestamp()
-        return due <= self.since or any((at, name) == (due, job.name) or id_ == job.id for at, name, id_ in self.runs)
+        if due <= self.since:
+            return True
+        return any(run_id == job.id or (run_due, name) == (due, job.name) for run_due, name, run_id in self.runs)
+
+
+def _due_time(run: tuple[float, str, str]) -> float:
+    due, _name, _id = run
+    return due
 
 
 def _is_one_off(job: Job) -> bool:
@@ -110,7 +126,7 @@ class _Gate:
         self._election = election
         self._key = f"apscheduler/{election.name}/last-run"
         self._one_off_key = f"apscheduler/{election.name}/one-off-runs"
-        self._one_off = _OneOffRuns(inf, [])
+        self._one_off = _OneOffRuns(since=inf, runs=[])
         self._stored_one_off: _OneOffRuns | None = None
         self._process_jobs: Callable[[], float | None] = scheduler._process_jobs
         self._leader: coord.Leadership | None = None
@@ -121,9 +137,12 @@ class _Gate:
         """Campaign only while the scheduler runs: a paused leader would block all other processes."""
         with self._campaign_lock:
             if self._scheduler.state == STATE_RUNNING:
-                self._campaign = self._campaign or self._election.leader_only(self._lead).start()
+                if not self._campaign:
+                    self._campaign = self._election.leader_only(self._lead).start()
                 return
+            # Take the campaign in one statement, so that only one caller stops it.
             campaign, self._campaign = self._campaign, None
+
         if campaign is not None:
             campaign.stop()
 
@@ -131,21 +150,38 @@ class _Gate:
         """Start the jobs that are due, if this process leads. Returns the seconds until the next call."""
         if self._leader is None or self._leader.ended:
             return None
-        for store in self._memory_stores().values():  # on every call, because stores can be added at any time
+
+        # Intercept the due jobs of each store. This is checked on every call, because stores can be added at any time.
+        for store in self._memory_stores().values():
             if "get_due_jobs" not in vars(store):
                 store.get_due_jobs = partial(self._record_due_jobs, store.get_due_jobs)
+
         return self._process_jobs()
 
     def _lead(self, leader: coord.Leadership) -> None:
+        """Resume from the records of earlier leaders, and then wake the scheduler regularly until leadership ends."""
         stored = retry_while_leading(leader, lambda: leader.txn().get(self._key).get(self._one_off_key).commit())
         if stored is None:
             return
-        last, one_off = stored.range(0).first, stored.range(1).first
-        last_run = datetime.fromisoformat(last.value.decode()) if last else datetime.now(UTC) - MAX_CATCH_UP
-        self._one_off = _OneOffRuns(**json.loads(one_off.value)) if one_off else _OneOffRuns(last_run.timestamp(), [])
+
+        last_run_item = stored.range(0).first
+        one_off_item = stored.range(1).first
+
+        if last_run_item:
+            last_run = datetime.fromisoformat(last_run_item.value.decode())
+        else:
+            last_run = datetime.now(UTC) - MAX_CATCH_UP
+
+        if one_off_item:
+            self._one_off = _OneOffRuns(**json.loads(one_off_item.value))
+        else:
+            self._one_off = _OneOffRuns(since=last_run.timestamp(), runs=[])
         self._stored_one_off = None
+
+        # Skip first: once `_leader` is set, the scheduler starts whatever is due.
         self._skip_runs_until(last_run)
         self._leader = leader
+
         while not leader.ended:
             if self._scheduler.running:
                 self._scheduler.wakeup()
@@ -161,20 +197,24 @@ class _Gate:
 
         APScheduler logs an exception and leaves the jobs due, so the next poll retries.
         """
-        jobs, leader = get_due_jobs(now), self._leader
-        if jobs and leader is not None:
-            one_off = self._one_off.adding(jobs)
-            try:
-                txn = leader.txn().put(self._key, now.isoformat())
-                if one_off != self._stored_one_off:
-                    txn = txn.put(self._one_off_key, json.dumps(asdict(one_off)))
-                txn.commit(timeout=POLL_SECONDS)
-                self._stored_one_off = one_off
-            except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded):
-                # A run needs no record if its grace time ends before another process can take over.
-                if any((job.misfire_grace_time or inf) >= leader.remaining() for job in jobs):
-                    raise
-            self._one_off = one_off
+        jobs = get_due_jobs(now)
+        leader = self._leader
+        if not jobs or leader is None:
+            return jobs
+
+        one_off = self._one_off.adding(jobs)
+        try:
+            txn = leader.txn().put(self._key, now.isoformat())
+            if one_off != self._stored_one_off:
+                txn = txn.put(self._one_off_key, json.dumps(asdict(one_off)))
+            txn.commit(timeout=POLL_SECONDS)
+            self._stored_one_off = one_off
+        except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded):
+            # A run needs no record if its grace time ends before another process can take over.
+            if any((job.misfire_grace_time or inf) >= leader.remaining() for job in jobs):
+                raise
+
+        self._one_off = one_off
         return jobs
 
     def _skip_runs_until(self, last_run: datetime) -> None:
@@ -186,6 +226,8 @@ class _Gate:
                     continue
                 if _is_one_off(job) and not self._one_off.may_include(job):
                     continue
+
+                # Move the job to its first run after `last_run`, or remove it if it has none.
                 following = job.trigger.get_next_fire_time(None, last_run + timedelta(microseconds=1))
                 with suppress(JobLookupError):  # removed by another thread
                     if following is not None and following > last_run:

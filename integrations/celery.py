@@ -41,6 +41,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._election = coord.election(f"{keys}/leader", ttl=app.conf.get("coord_beat_ttl", 10))
         self._leader: coord.Leadership | None = None
         self._roles: Iterator[Any] | None = None
+
         self._sent = f"{keys}/sent"
         self._times: dict[str, str] = {}  # includes the tasks that only other versions of the application know
         super().__init__(app, **options)
@@ -53,10 +54,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send a due task if this beat is the leader. Returns the seconds until the next call."""
         if self._leader is None or self._leader.ended:
-            self._roles = self._roles or self._election.transitions(interval=self.max_interval)
+            # Wait for the next role. It repeats at an interval, so that a standby also returns to Celery's loop.
+            if self._roles is None:
+                self._roles = self._election.transitions(interval=self.max_interval)
             self._leader = next(self._roles).leader
             if self._leader is None or not self._take_over(self._leader):
                 return 0
+
         seconds: float = super().tick(*arguments, **options)
         return seconds
 
@@ -71,11 +75,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if stored is None:
             return False
         self.logger.info("beat: this process leads and sends the periodic tasks")
-        self._times = times = json.loads(stored.first.value) if stored.first else {}
+
+        times = json.loads(stored.first.value) if stored.first else {}
+        self._times = times
         for name, entry in self.get_schedule().items():
             if name in times:
                 entry.last_run_at = datetime.fromisoformat(times[name]).astimezone(entry.default_now().tzinfo)
         self._heap = None  # the heap is ordered by the old times
+
         # The first run of a new task is due one period from now, even if all beats restart in the meantime.
         return self._record(leader)
 

@@ -58,8 +58,13 @@ class Coord:
         url: str | None = None,
         namespace: str | None = None,
     ) -> None:
-        self._service, self._address, self._metadata, self._drain = service, address, metadata, drain
-        self._url, self._namespace = url, namespace
+        self._service = service
+        self._address = address
+        self._metadata = metadata
+        self._drain = drain
+        self._url = url
+        self._namespace = namespace
+
         self._configs: list[Callable[[], Awaitable[None]]] = []
         self._jobs: dict[str, Callable[[], object]] = {}
         self._client: aio.Client | None = None
@@ -83,16 +88,18 @@ class Coord:
                     await follow()
                 for start in self._jobs.values():
                     start()
+
                 if self._service:
-                    self._serving = await client.serving(
-                        self._service, self._address, drain=self._drain, metadata=self._metadata
-                    ).open()
+                    serving = client.serving(self._service, self._address, drain=self._drain, metadata=self._metadata)
+                    self._serving = await serving.open()
+
                 async with request_locks(app if self._has_locks else None):
                     yield
             finally:
                 if self._serving:
                     await self._serving.close()
-                self._client = self._serving = None
+                self._client = None
+                self._serving = None
 
     async def client(self) -> aio.Client:
         """The client of the application, as a dependency: ``client: Client = Depends(coordinator.client)``.
@@ -136,7 +143,9 @@ class Coord:
                 raise UsageError(
                     f"the lock {name!r} refers to {missing}, which is not a parameter of the path"
                 ) from None
-            lock = (await self.client()).lock(wanted, ttl=ttl, timeout=timeout)
+
+            client = await self.client()
+            lock = client.lock(wanted, ttl=ttl, timeout=timeout)
             locks = RequestLocks.of(connection.scope)
             try:
                 held = await lock.acquire()
@@ -145,6 +154,8 @@ class Coord:
                     raise HTTPException(409, f"{wanted!r} is locked by another request or program") from error
                 logger.warning("a request failed, because the lock %r could not be acquired: %s", wanted, error)
                 raise HTTPException(503, f"the lock {wanted!r} cannot be acquired at the moment") from error
+
+            # The middleware releases the lock, because this dependency can exit before the request has ended.
             await locks.hold(held)
             return held
 
@@ -191,7 +202,9 @@ class Coord:
         def decorate(function: F) -> F:
             job = aio.every(every, name=self._name(function, name), **options)
             work = function if is_async(function) else _in_thread(function)
-            check_arguments(function, [], [options["guard"]] if options.get("guard") else [])
+            keywords = [options["guard"]] if options.get("guard") else []
+            check_arguments(function, [], keywords)
+
             self._jobs[job.name] = job(cast(Any, work)).start
             return function
 
@@ -205,7 +218,8 @@ class Coord:
         Raises:
             UsageError: If it is not a coroutine function, or its name is missing or already in use.
         """
-        name, call = self._name(function, None), cast(Any, function)
+        name = self._name(function, None)
+        call = cast(Any, function)
         if not is_async(call, []) and not wraps_async(call):
             raise UsageError(f"{function!r} must be a coroutine function: others cannot be cancelled")
 
@@ -219,13 +233,16 @@ class Coord:
         """A non-blocking readiness endpoint: status 200, or 503 while coord's server is unreachable."""
         health = (await self.client()).health
         ready = health.ok and not (self._serving and self._serving.leaving)
-        return JSONResponse({"ready": ready, "coord": health.state.value}, 200 if ready else 503)
+        status = 200 if ready else 503
+        return JSONResponse({"ready": ready, "coord": health.state.value}, status)
 
     def _name(self, function: Callable[..., object], name: str | None) -> str:
+        """Return the cluster-wide name of a job: `name`, or else the names of the service and the function."""
         if name is None and self._service is None:
             raise UsageError(f"{function!r} needs a cluster-wide name: name the service, as in Coord('orders')")
         if name is None and not hasattr(function, "__name__"):
             raise UsageError(f"{function!r} has no __name__ to name the job after; wrap it in a function")
+
         name = name or f"{self._service}.{function.__name__}"
         if name in self._jobs:
             raise UsageError(f"there are two jobs with the name {name!r}")
@@ -235,6 +252,8 @@ class Coord:
 def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
     """Return the path parameters as the endpoint sees them. FastAPI only converts them after running dependencies."""
     parameters = dict(connection.path_params)
+
+    # Visit the endpoint and all its dependencies: the list grows during the loop.
     dependants: list[Any] = [connection.scope["route"].dependant]
     for dependant in dependants:
         dependants += dependant.dependencies
@@ -242,10 +261,13 @@ def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
             value, errors = field.validate(parameters.get(field.alias))
             if not errors and type(value) in (int, float, UUID):
                 parameters[field.alias] = value
+
     return parameters
 
 
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
+    """Return a coroutine function that calls `function` in a thread, and awaits its result if that is awaitable."""
+
     @functools.wraps(function)  # `coord.every` inspects the signature for the guard parameter
     async def call(**guard: object) -> object:
         result = await async_in_thread(lambda: function(**guard))  # not cancellable, so that runs never overlap

@@ -46,6 +46,7 @@ class Coord:
         options = app.config.get_namespace("COORD_")
         endpoints = options.pop("endpoints", None)
         options["url"] = options.get("url") or endpoints
+
         for name in sorted(options.keys() - _SETTINGS):
             if f"COORD_{name.upper()}" not in os.environ:  # some applications copy the environment to their config
                 raise coord.UsageError(f"unknown setting COORD_{name.upper()} in app.config")
@@ -63,4 +64,5 @@ class Coord:
     def ready(self) -> tuple[dict[str, object], int]:
         """View for readiness probes that never blocks: status 200, or 503 while coord's server is unreachable."""
         health = coord.default_client().health
-        return {"ready": health.ok, "coord": health.state.value}, 200 if health.ok else 503
+        status = 200 if health.ok else 503
+        return {"ready": health.ok, "coord": health.state.value}, status

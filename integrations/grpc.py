@@ -16,6 +16,10 @@ from coord.integrations._grpc_channel import AsyncChannel, Channel, Options
 FENCE: Final = "coord-fence"
 """The metadata key of fencing tokens."""
 
+# Serialized messages of the type grpc.health.v1.HealthCheckResponse.
+_SERVING: Final = b"\x08\x01"
+_NOT_SERVING: Final = b"\x08\x02"
+
 
 def channel(service: str, *, idempotent: Iterable[str] = (), credentials: Any = None, options: Options = ()) -> Channel:
     """Return a channel that balances calls round-robin across a service: ``OrdersStub(channel("orders"))``.
@@ -48,11 +52,11 @@ async def async_channel(
         CallTimeout, Unavailable, RequestRefused: If the instances cannot be read.
     """
     async with aio.discover(service) as view:
-        found = AsyncChannel(view, idempotent, credentials, options)
+        service_channel = AsyncChannel(view, idempotent, credentials, options)
         try:
-            yield found
+            yield service_channel
         finally:
-            found._disconnect()
+            service_channel._disconnect()
 
 
 def add_health(server: Any, ready: Callable[[], bool] = lambda: True) -> None:
@@ -66,9 +70,12 @@ def add_health(server: Any, ready: Callable[[], bool] = lambda: True) -> None:
         UsageError: If `ready` is a coroutine function, or needs arguments.
     """
     check_inline(ready, [])
-    # The messages {status: SERVING} and {status: NOT_SERVING}.
-    check = grpc.unary_unary_rpc_method_handler(lambda *_: b"\x08\x01" if call(ready) else b"\x08\x02")
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("grpc.health.v1.Health", {"Check": check})])
+
+    def check(*_: object) -> bytes:
+        return _SERVING if call(ready) else _NOT_SERVING
+
+    methods = {"Check": grpc.unary_unary_rpc_method_handler(check)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods)])
 
 
 def fence_metadata(held: coord.Guard | aio.Guard) -> list[tuple[str, str]]:
@@ -96,5 +103,5 @@ class FenceInterceptor(
 
 def fence_of(context: Any) -> int | None:
     """Return the fencing token that the caller sent to a server method, or None if there is none."""
-    found = dict(context.invocation_metadata()).get(FENCE)
-    return None if found is None else int(found)
+    token = dict(context.invocation_metadata()).get(FENCE)
+    return None if token is None else int(token)

@@ -28,7 +28,8 @@ class _InnerTransports(dict[Any, Any]):
     """One transport per library, created on first use."""
 
     def __init__(self, class_name: str, options: dict[str, Any]) -> None:
-        self._class_name, self._options = class_name, options
+        self._class_name = class_name
+        self._options = options
 
     def __missing__(self, httpx: Any) -> Any:
         return self.setdefault(httpx, getattr(httpx, self._class_name)(**self._options))
@@ -36,13 +37,15 @@ class _InnerTransports(dict[Any, Any]):
 
 class _Transport:
     def __init__(self, options: dict[str, Any]) -> None:
-        self._inner, self._services = _InnerTransports("HTTPTransport", options), Services()
+        self._inner = _InnerTransports("HTTPTransport", options)
+        self._services = Services()
 
     def handle_request(self, request: Any) -> Any:
         httpx = _library_of(request)
         send = self._inner[httpx].handle_request
         if not (service := service_of(request.url.host)):
             return send(request)
+
         attempts = self._services.attempts(service)
         while True:
             try:
@@ -65,13 +68,15 @@ class _Transport:
 
 class _AsyncTransport:
     def __init__(self, options: dict[str, Any]) -> None:
-        self._inner, self._services = _InnerTransports("AsyncHTTPTransport", options), AsyncServices()
+        self._inner = _InnerTransports("AsyncHTTPTransport", options)
+        self._services = AsyncServices()
 
     async def handle_async_request(self, request: Any) -> Any:
         httpx = _library_of(request)
         send = self._inner[httpx].handle_async_request
         if not (service := service_of(request.url.host)):
             return await send(request)
+
         attempts = await self._services.attempts(service)
         while True:
             try:
@@ -108,9 +113,13 @@ def _redirected(request: Any, attempts: Attempts) -> Any:
 def _another(attempts: Attempts, request: Any, error: Exception) -> bool:
     """Report the failure if the instance caused it. True if the request can be sent to another instance."""
     httpx = _library_of(request)
+
+    # A slow instance is avoided from now on, but the request is not sent again.
     if isinstance(error, (httpx.ReadTimeout, httpx.WriteTimeout)):
         attempts.failed()
     if not isinstance(error, (httpx.NetworkError, httpx.RemoteProtocolError, httpx.ConnectTimeout)):
         return False
+
     sent = not isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout))
-    return attempts.another(request.method, sent=sent, rereadable=isinstance(request.stream, httpx.ByteStream))
+    rereadable = isinstance(request.stream, httpx.ByteStream)
+    return attempts.another(request.method, sent=sent, rereadable=rereadable)

@@ -53,6 +53,7 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
             except (OSError, HTTPException) as error:
                 logger.warning("the label %r is not up to date: %s", label, error)
             leader.ended.wait(CHECK_SECONDS)
+
         try:
             _set_label(own, label, None)
         except (OSError, HTTPException) as error:
@@ -62,8 +63,9 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
 
 
 def _pods_with(label: str) -> set[str]:
-    found = _request("GET", f"?labelSelector={quote(f'{label}=true', safe='')}")
-    return {pod["metadata"]["name"] for pod in found["items"]}
+    selector = quote(f"{label}=true", safe="")
+    pods = _request("GET", f"?labelSelector={selector}")
+    return {pod["metadata"]["name"] for pod in pods["items"]}
 
 
 def _set_label(pod: str, label: str, value: str | None) -> None:
@@ -76,17 +78,21 @@ def _request(method: str, path: str, patch: object = None) -> Any:
     Raises:
         OSError, HTTPException: If the request fails or is refused.
     """
-    host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+    host = os.environ["KUBERNETES_SERVICE_HOST"]
+    port = int(os.environ["KUBERNETES_SERVICE_PORT"])
     trusted = ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt")
     trusted.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA of a cluster may be an intermediate one
+
     namespace = (SERVICE_ACCOUNT / "namespace").read_text()
     token = (SERVICE_ACCOUNT / "token").read_text()  # read every time, because Kubernetes rotates it hourly
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
     body = None if patch is None else json.dumps(patch)
+
     with closing(HTTPSConnection(host, port, context=trusted, timeout=CHECK_SECONDS)) as connection:
         connection.request(method, f"/api/v1/namespaces/{namespace}/pods{path}", body, headers)
         response = connection.getresponse()
-        answer = response.read()
+        content = response.read()
+
     if response.status != 200:
-        raise OSError(f"{method} {path}: {response.status} {answer.decode(errors='replace')}")
-    return json.loads(answer)
+        raise OSError(f"{method} {path}: {response.status} {content.decode(errors='replace')}")
+    return json.loads(content)

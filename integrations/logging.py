@@ -16,7 +16,7 @@ import coord
 from coord._core import fork
 from coord.events import Acquired, AnyEvent, Lost, Released
 
-_Ownership = tuple[int, str, str, int]  # pid (a forked child holds nothing), kind, name and fencing token
+_Ownership = tuple[int, str, str, int]  # fork generation (a forked child holds nothing), kind, name and fencing token
 
 _held: Final[list[_Ownership]] = []
 """The guards that this process holds. A reentrant lock appears once per acquisition."""
@@ -41,18 +41,23 @@ class HeldFilter(logging.Filter):
 
 def add_held(logger: object, method_name: str, event_dict: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """A structlog processor that adds `held` if the caller holds any locks."""
-    if found := held():
-        event_dict["held"] = found
+    if fences := held():
+        event_dict["held"] = fences
     return event_dict
 
 
 def _not_ended() -> list[_Ownership]:
+    """Return the guards that the calling thread or task has acquired, and that the process still holds."""
     acquired = _acquired.get()
-    current = set(_held if acquired else ())  # a process may hold thousands of shards
-    return [each for each in acquired if each in current]
+    if not acquired:
+        return []  # without copying `_held`: a process may hold thousands of shards
+
+    current = set(_held)
+    return [ownership for ownership in acquired if ownership in current]
 
 
 def _follow(event: AnyEvent) -> None:
+    """Keep `_held` and `_acquired` up to date. An acquisition is reported in the thread or task that made it."""
     if isinstance(event, Acquired):
         ownership = (fork.generation(), event.kind, event.name, event.fence)
         _held.append(ownership)

@@ -37,6 +37,7 @@ def instrument(
     """
     # Exit handlers run in reverse order: revoke the leases before the provider shuts down, so that this is traced.
     atexit.register(coord.shutdown)
+
     global _remove
     if _remove is None:
         tracer = trace.get_tracer("coord", tracer_provider=tracer_provider)
@@ -57,14 +58,14 @@ class _Recorder:
         self.tracer = tracer
         self.calls = meter.create_histogram(
             "db.client.operation.duration",
-            "s",
-            "Duration of calls to coord's server, including retries.",
+            unit="s",
+            description="Duration of calls to coord's server, including retries.",
             explicit_bucket_boundaries_advisory=_BUCKETS,
         )
         self.waits = meter.create_histogram(
             "coord.lock.wait.duration",
-            "s",
-            "Time until a lock, a permit or leadership was acquired.",
+            unit="s",
+            description="Time until a lock, a permit or leadership was acquired.",
             explicit_bucket_boundaries_advisory=_BUCKETS,
         )
         self.lost = meter.create_counter("coord.lock.lost", "{lock}", "Locks lost before they were released.")
@@ -88,7 +89,8 @@ class _Recorder:
     def _span(self, name: str, seconds: float, attributes: Mapping[str, str | int], kind: SpanKind) -> None:
         """Record a completed operation as a child of the caller's span."""
         end = time.time_ns()
-        span = self.tracer.start_span(name, kind=kind, attributes=attributes, start_time=end - int(seconds * 1e9))
+        start = end - int(seconds * 1e9)
+        span = self.tracer.start_span(name, kind=kind, attributes=attributes, start_time=start)
         if "error.type" in attributes:
             span.set_status(Status(StatusCode.ERROR))
         span.end(end)
@@ -96,12 +98,14 @@ class _Recorder:
 
 def _describe(call: CallEnded) -> dict[str, str | int]:
     """OpenTelemetry's attributes of a call to a database."""
-    found: dict[str, str | int] = {"db.system.name": "etcd", "db.operation.name": call.method}
+    attributes: dict[str, str | int] = {"db.system.name": "etcd", "db.operation.name": call.method}
+
     host, _, port = call.endpoint.rpartition(":")
     if port.isdigit():
-        found |= {"server.address": host.strip("[]"), "server.port": int(port)}
-    elif call.endpoint:
-        found["server.address"] = call.endpoint
+        attributes |= {"server.address": host.strip("[]"), "server.port": int(port)}
+    elif call.endpoint:  # a Unix socket, for example
+        attributes["server.address"] = call.endpoint
+
     if call.error is not None:
-        found["error.type"] = type(call.error).__name__
-    return found
+        attributes["error.type"] = type(call.error).__name__
+    return attributes

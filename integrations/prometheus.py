@@ -48,14 +48,18 @@ class _Metrics:
         counter = partial(Counter, registry=registry)
         gauge = partial(Gauge, registry=registry)
         histogram = partial(Histogram, registry=registry)
+
         self.requests = counter("coord_client_requests_total", "Calls to the server", ["method", "error"])
         self.seconds = histogram("coord_client_request_duration_seconds", "Duration including retries", ["method"])
         self.retries = counter("coord_client_retries_total", "Failed attempts that were retried", ["method"])
+
         self.held = gauge("coord_locks_held", "Locks, leaderships and jobs held by this process", ["kind"])
         self.waited = histogram("coord_lock_wait_seconds", "Time until a lock was acquired", ["kind"])
         self.lost = counter("coord_locks_lost_total", "Locks lost before they were released", ["kind", "cause"])
+
         self.leads = gauge("coord_is_leader", "1 if this process leads the election", ["election"])
         self.term = gauge("coord_election_term", "Term of the observed leader, 0 if there is none", ["election"])
+
         self.jobs = histogram(
             "coord_job_duration_seconds", "Time for which this process held a job", ["queue", "outcome"]
         )
@@ -70,11 +74,13 @@ class _Metrics:
                 self.retries.labels(event.method).inc()
             case LeaderChanged():
                 self.term.labels(event.election).set(event.term)
+
             case Acquired():
                 self.held.labels(event.kind).inc()
                 self.waited.labels(event.kind).observe(event.waited)
                 if event.kind == "leadership":
                     self.leads.labels(event.name).inc()
+
             case Released() | Lost():
                 self.held.labels(event.kind).dec()
                 if event.kind == "leadership":
@@ -92,22 +98,19 @@ class _Metrics:
 def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
     """The instances in the format that Prometheus reads, with the label `service`. Drained ones are omitted."""
     return [
-        {
-            "targets": [each.address],
-            "labels": {
-                "service": each.service,
-                "__meta_coord_id": each.id,
-                "__meta_coord_zone": each.zone,
-                # Prometheus rejects the whole list if any label name is invalid.
-                **{
-                    f"__meta_coord_metadata_{re.sub(r'[^A-Za-z0-9]', '_', name)}": value
-                    for name, value in each.metadata.items()
-                },
-            },
-        }
-        for each in instances
-        if not each.drained and not each.superseded
+        {"targets": [instance.address], "labels": _labels(instance)}
+        for instance in instances
+        if not instance.drained and not instance.superseded
     ]
+
+
+def _labels(instance: coord.Instance) -> dict[str, str]:
+    labels = {"service": instance.service, "__meta_coord_id": instance.id, "__meta_coord_zone": instance.zone}
+    for name, value in instance.metadata.items():
+        # Prometheus rejects the whole list if any label name is invalid.
+        valid_name = re.sub(r"[^A-Za-z0-9]", "_", name)
+        labels[f"__meta_coord_metadata_{valid_name}"] = value
+    return labels
 
 
 def http_sd(environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
@@ -121,6 +124,7 @@ def http_sd(environ: dict[str, Any], start_response: Callable[..., object]) -> l
     except CoordError as error:
         start_response("503 Service Unavailable", [("Content-Type", "text/plain; charset=utf-8")])
         return [str(error).encode()]
+
     start_response("200 OK", [("Content-Type", "application/json")])
     return [body.encode()]
 
@@ -137,12 +141,17 @@ def write_targets(path: str | os.PathLike[str], service: str = "") -> None:
         RequestRefused: If reading the registry is not permitted.
         OSError: If the file cannot be written.
     """
-    new, written = f"{os.fspath(path)}.new", None
+    new_path = f"{os.fspath(path)}.new"
+    written = None
+
     with suppress(ClosedError), coord.discover(service) as view:
-        for _ in itertools.chain([None], view.changes()):  # even if there are no instances yet
+        # Write once before the first change, even if there are no instances yet.
+        for _ in itertools.chain([None], view.changes()):
             instances = view.instances
-            if instances != written:
-                with open(new, "w", encoding="utf-8") as file:
-                    json.dump(targets(instances), file, indent=1)
-                os.replace(new, path)
-                written = instances
+            if instances == written:
+                continue
+
+            with open(new_path, "w", encoding="utf-8") as file:
+                json.dump(targets(instances), file, indent=1)
+            os.replace(new_path, path)
+            written = instances

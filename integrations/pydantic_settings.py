@@ -57,7 +57,9 @@ def _with_stored_values(settings: Any, arguments: Mapping[str, Any] | None, *, f
         ) -> tuple[PydanticBaseSettingsSource, ...]:
             given = InitSettingsSource(settings_cls, init_kwargs=dict(arguments or {}))
             sources = super().settings_customise_sources(settings_cls, given, **others)
-            return (init_settings, *sources) if first else (*sources, init_settings)
+            if first:
+                return (init_settings, *sources)
+            return (*sources, init_settings)
 
     Live.__name__ = Live.__qualname__ = settings.__name__  # for error messages
     return Live

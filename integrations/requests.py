@@ -43,11 +43,14 @@ class Adapter(HTTPAdapter):
         url = urlsplit(str(request.url))
         if not (service := service_of(url.hostname)):
             return super().send(request, *args, **options)
+
         attempts = self._services.attempts(service)
         while True:
+            # Only the address changes. The Host header still names the service, without the URL's credentials.
             redirected = request.copy()
             redirected.url = url._replace(netloc=attempts.address).geturl()
             redirected.headers.setdefault("Host", url.netloc.rpartition("@")[2])
+
             try:
                 response = super().send(redirected, *args, **options)
             except requests.ConnectionError as error:
@@ -58,16 +61,20 @@ class Adapter(HTTPAdapter):
                 attempts.failed()
                 raise
             else:
-                response.url, response.request = str(request.url), request
+                # Show the caller the service's URL instead of the instance's.
+                response.url = str(request.url)
+                response.request = request
                 return response
 
     def build_connection_pool_key_attributes(
         self, request: requests.PreparedRequest, verify: Any, cert: Any = None
     ) -> tuple[Any, Any]:
         """Verify the certificate against the service name rather than the address; called by `send`."""
-        where, options = super().build_connection_pool_key_attributes(request, verify, cert)
+        host_parameters, options = super().build_connection_pool_key_attributes(request, verify, cert)
         name = urlsplit("//" + str(request.headers.get("Host", ""))).hostname
-        return where, {**options, "server_hostname": name} if service_of(name) else options
+        if service_of(name):
+            return host_parameters, {**options, "server_hostname": name}
+        return host_parameters, options
 
     def close(self) -> None:
         """Close all connections; called by the session."""
@@ -76,6 +83,7 @@ class Adapter(HTTPAdapter):
 
 
 def _sent(error: requests.ConnectionError) -> bool:
-    """False if the connection could not be established."""
+    """Return False if the connection could not be established."""
+    # requests wraps urllib3's MaxRetryError, whose `reason` is the original error.
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return not isinstance(error, requests.ConnectTimeout) and not isinstance(reason, NewConnectionError)

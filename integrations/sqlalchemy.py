@@ -43,6 +43,8 @@ def fence(session: Session | scoped_session[Session] | Connection, held: coord.G
     Raises:
         LockLost: If a later owner has called `fence`. For a leader's guard, `LeadershipLost` is raised instead.
     """
-    if session.execute(_RAISE_TOKEN, {"name": held.name, "token": held.fence}).first() is None:
+    # The statement returns no row if the table already has a higher token.
+    row = session.execute(_RAISE_TOKEN, {"name": held.name, "token": held.fence}).first()
+    if row is None:
         message = f"the database refused a write under {held.name!r}: a later owner has already written"
         raise held.loss_type(message, name=held.name, lease=held.lease, fence=held.fence)

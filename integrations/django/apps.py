@@ -32,12 +32,15 @@ def check_server(app_configs: object, **_: Any) -> list[checks.CheckMessage]:
     """Deployment checks of coord's server, for ``manage.py check --deploy``."""
     options = getattr(settings, "COORD", None) or {}
     url = options.get("url") or os.environ.get("COORD_ENDPOINTS") or os.environ.get("ETCDCTL_ENDPOINTS")
+
     if not url:
         text = "No endpoint is configured. Locks on coord's local server do not exclude other hosts or containers."
         return [checks.Warning(text, hint="Set COORD['url'] or COORD_ENDPOINTS.", id="coord.W003")]
+
     if str(url).startswith(("memory:", "embedded:")):
         text = f"{url} starts a separate server in each process, so locks do not exclude other workers."
         return [checks.Warning(text, hint="Set COORD['url'] to a server that all processes reach.", id="coord.W001")]
+
     try:
         coord.default_client().get("coord")
     except coord.CoordError as error:

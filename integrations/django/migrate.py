@@ -41,6 +41,7 @@ def migrate_once(
     executor = MigrationExecutor(connection)
     if not executor.migration_plan(executor.loader.graph.leaf_nodes()):
         return
+
     connection.close()  # a database or firewall may close it while this process waits
     name = f"migrations/{connection.settings_dict['HOST']}/{connection.settings_dict['NAME']}"
     with coord.lock(lock or name, timeout=timeout, ttl=ttl) as held:
@@ -48,6 +49,8 @@ def migrate_once(
 
 
 class _Migrate(migrate.Command):
+    """Django's ``migrate``, which checks the lock before and after each migration."""
+
     def __init__(self, held: coord.Guard) -> None:
         super().__init__()
         self._held = held
