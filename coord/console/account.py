@@ -23,6 +23,7 @@ from coord.types import Header, Inventory, ProcessInfo, ServerStatus
 
 SAMPLE_INTERVAL: Final = 2.0
 SAMPLES: Final = 150
+_RETRY_INTERVAL: Final = 0.5  # replaces SAMPLE_INTERVAL after a failure
 _SAMPLED_QUEUES: Final = 50
 _KEPT_PAGES: Final = 32
 
@@ -47,18 +48,25 @@ class Account:
     def __init__(
         self, user: str | None, options: Mapping[str, Any], *, check_auth: bool, replay_turn: asyncio.Lock
     ) -> None:
-        self.user, self.login = user, options.get("user")
-        self.client, self.blocking_client = aio.Client(**options), Client(**options)
-        self.ended, self.last_contact = False, time.time()
-        self.pages: dict[Hashable, tuple[dict[str, Any], float]] = {}
+        self.user = user
+        self.login = options.get("user")
+        self.client = aio.Client(**options)
+        self.blocking_client = Client(**options)
+        self.ended = False
+        self.last_contact = time.time()
         self._check_auth = partial(_has_users, self.client, options) if check_auth else None
-        self.cache, self.feed = ReadCache(), Feed(self.client, user)
+
+        self.pages: dict[Hashable, tuple[dict[str, Any], float]] = {}
+        self.cache = ReadCache()
+        self.feed = Feed(self.client, user)
         self.replays = Replays(self.client, self.feed, replay_turn)
+
         self.status = ServerStatus(Header())
         self.ticks = 0
         self.rates: deque[Sample] = deque(maxlen=SAMPLES)
         self.depths: dict[str, deque[Sample]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._error: CoordError | None = None
+
         self._tasks = [asyncio.create_task(self.feed.run()), asyncio.create_task(self._sample())]
 
     @property
@@ -66,6 +74,7 @@ class Account:
         """The reason why pages may be out of date."""
         if any(task.done() for task in self._tasks):
             return "Live updates have stopped. Restart the console."
+
         error = self._error or self.feed.error
         if error is None or isinstance(error, AuthenticationFailed | PermissionDenied):
             return None  # the page itself reports these
@@ -83,7 +92,7 @@ class Account:
 
     def keep_page(self, key: Hashable, variables: dict[str, Any]) -> None:
         """Keep the data of a page, to show it during an outage."""
-        self.pages.pop(key, None)
+        self.pages.pop(key, None)  # the most recently shown comes last
         self.pages[key] = (variables, time.time())
         if len(self.pages) > _KEPT_PAGES:
             del self.pages[next(iter(self.pages))]
@@ -97,12 +106,16 @@ class Account:
         """Return the process behind each session lease, as far as it is known."""
         if self.problem:  # pages that need only the watch stay available during an outage
             return {}
-        return await self.cache.get("processes", self.client.processes, self.feed.version(b"processes")) or {}
+
+        processes = await self.cache.get("processes", self.client.processes, self.feed.version(b"processes"))
+        return processes or {}
 
     async def _sample(self) -> None:
         """Check the connection and record the values of the charts, until cancelled."""
         while True:
-            total, started = self.feed.total, time.monotonic()
+            total_before = self.feed.total
+            started = time.monotonic()
+
             try:
                 await self._check_connection()
                 self._error = None
@@ -111,24 +124,35 @@ class Account:
                 self._error = None
             except CoordError as error:
                 self._error = error
-            await asyncio.sleep(SAMPLE_INTERVAL if self._error is None else 0.5)
+
+            pause = SAMPLE_INTERVAL if self._error is None else _RETRY_INTERVAL
+            await asyncio.sleep(pause)
+
             if self.ticks:  # the first interval includes the replayed events
-                self.rates.append(Sample(time.time(), (self.feed.total - total) / (time.monotonic() - started)))
+                events = self.feed.total - total_before
+                self.rates.append(Sample(time.time(), events / (time.monotonic() - started)))
             self.ticks += 1
 
     async def _check_connection(self) -> None:
+        """Check that the cluster serves reads, and that authentication has not been turned on or off."""
         with suppress(PermissionDenied):
             await self.client.range(b"coord", count_only=True, timeout=3)  # linearizable, so it needs a quorum
         self.last_contact = time.time()
-        if self._check_auth is not None and await self._check_auth() != (self.user is not None):
-            self.ended = True
+
+        if self._check_auth is not None:
+            has_users = await self._check_auth()
+            if has_users != (self.user is not None):
+                self.ended = True
+
         self.status = await self.client.status(timeout=3)
 
     async def _sample_depths(self) -> None:
+        """Record the depths of the first queues, and forget the samples of all others."""
         inventory = await self.inventory()
         names = inventory.queues[:_SAMPLED_QUEUES] if inventory else ()
         for name in self.depths.keys() - set(names):
             del self.depths[name]
+
         for name in names:
             with suppress(UsageError):  # not a valid queue name
                 depth = await self.client.queue(name).depth()
@@ -139,6 +163,7 @@ class Account:
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)
+
         await self.replays.close()
         await self.cache.close()
         await self.client.close()
@@ -157,7 +182,8 @@ class Accounts:
     """
 
     def __init__(self, options: Mapping[str, Any], *, require_users: bool) -> None:
-        self._options, self._require_users = options, require_users
+        self._options = options
+        self._require_users = require_users
         self.has_credentials = True
         self._replay_turn = asyncio.Lock()
         self._salt = secrets.token_bytes(16)
@@ -177,6 +203,7 @@ class Accounts:
         async with self.connect() as client:
             self.has_credentials = bool(client.user)
             enabled = await _has_users(client, self._options)
+
         if self._require_users and not enabled:
             raise UsageError(
                 "a console that other hosts can reach needs a cluster with users; see `coord auth enable --help`"
@@ -190,12 +217,13 @@ class Accounts:
             CoordError: If the cluster is unreachable, or has no users although they are required.
         """
         if not await self.has_users():
-            return await self._account(None, None)
+            return await self._account(user=None, password=None)
+
         if certificate:
             with suppress(RequestRefused, AuthenticationFailed):  # the certificate names no user
                 async with self.connect() as client:
                     await client.auth.user_roles(client.user)
-                    return await self._account(client.user, None)
+                    return await self._account(client.user, password=None)
         return None
 
     async def log_in(self, user: str, password: str) -> Account:
@@ -205,24 +233,34 @@ class Accounts:
             AuthenticationFailed: If the user or the password is wrong.
             CoordError: If the cluster is unreachable.
         """
-        if not (user and password and user.isprintable()) or password.encode("utf-8", "replace").decode() != password:
+        is_utf8 = password.encode("utf-8", "replace").decode() == password
+        if not (user and password and user.isprintable() and is_utf8):
             raise AuthenticationFailed("invalid user or password")
         if not await self.has_users():  # any password would be accepted
             raise AuthenticationFailed("this cluster has no users; reload the page")
+
+        # Users may always read their own roles, so this request verifies only the password.
         async with aio.Client(user=user, password=password, **self._options) as client:
             await client.auth.user_roles(user)
         return await self._account(user, password)
 
     async def _account(self, user: str | None, password: str | None) -> Account:
+        """Return the open account for these credentials, or open one in place of an account that has ended."""
         # The password is part of the key, so sessions from before a password change do not get the new client.
         key = (user, hashlib.blake2b((password or "").encode(), key=self._salt).digest())
         previous = self._open.get(key)
         if previous is not None and not previous.ended:
             return previous
-        options = {**self._options, **({} if password is None else {"user": user, "password": password})}
+
+        options = dict(self._options)
+        if password is not None:
+            options |= {"user": user, "password": password}
+
         # Once authentication is turned on, a client without a token would silently act as its certificate's user.
         check_auth = self._require_users or self.has_credentials
-        account = self._open[key] = Account(user, options, check_auth=check_auth, replay_turn=self._replay_turn)
+        account = Account(user, options, check_auth=check_auth, replay_turn=self._replay_turn)
+        self._open[key] = account
+
         if previous is not None:
             await previous.close()
         return account
@@ -234,11 +272,14 @@ class Accounts:
 
 
 async def _has_users(client: aio.Client, options: Mapping[str, Any]) -> bool:
+    """Return whether authentication is enabled, also on a server that cannot be asked directly."""
     try:
         with suppress(Unsupported):
             return (await client.auth.status(timeout=3)).enabled
-        # etcd 3.4 has no status call, and a plain read would succeed with a certificate.
-        async with aio.Client(**{**options, "user": "coord-console", "password": secrets.token_hex()}) as stranger:
+
+        # etcd 3.4 has no status call, and a plain read would succeed with a certificate. So try a wrong password.
+        wrong_login = {"user": "coord-console", "password": secrets.token_hex()}
+        async with aio.Client(**{**options, **wrong_login}) as stranger:
             await stranger.range(b"coord", count_only=True, timeout=3)
     except (AuthenticationFailed, PermissionDenied):
         return True

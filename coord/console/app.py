@@ -104,18 +104,26 @@ class Console:
         self.token = secrets.token_urlsafe(32) if token is None else token
         if len(self.token) < _MIN_TOKEN_LENGTH:
             raise UsageError(f"token must have at least {_MIN_TOKEN_LENGTH} characters")
+
         self._write = write
         self._show_values = show_values
         self._allowed_hosts = {host.lower() for host in allowed_hosts}
         self.public_url = None if public_url is None else normalize_url(public_url)
-        self._namespace = os.environ.get("COORD_NAMESPACE", "") if namespace is None and url is None else namespace
+
+        self._namespace = namespace
+        if namespace is None and url is None:
+            self._namespace = os.environ.get("COORD_NAMESPACE", "")
         options = {"url": url, "namespace": namespace, "tls": tls, "timeout": 5}
         self._accounts = Accounts(options, require_users=require_users)
+
+        # A user's folder has its own namespace and certificate.
         has_certificate = tls is not None and tls.cert is not None
         if endpoints_of(url).startswith("file://"):
             with Client(url, namespace=namespace) as client:  # reads the folder without connecting
-                self._namespace, has_certificate = client.namespace.decode("utf-8", "surrogateescape"), True
+                self._namespace = client.namespace.decode("utf-8", "surrogateescape")
+            has_certificate = True
         self._certificate_user = certificate_user and has_certificate
+
         self._logins = LoginLimit()
         self._connection_options = connection_options(url, tls)
         self._sessions: dict[str, BrowserSession] = {}
@@ -148,20 +156,25 @@ class Console:
             response.headers.update(RESPONSE_HEADERS)
             await response(scope, receive, send)
         elif scope["type"] == "lifespan":
-            await receive()
+            await receive()  # lifespan.startup
             await send({"type": "lifespan.startup.complete"})
-            await receive()
+            await receive()  # lifespan.shutdown
             await self.close()
             await send({"type": "lifespan.shutdown.complete"})
         else:
             await send({"type": "websocket.close"})
 
     async def _respond(self, request: Request) -> Response:
+        """Check the origin, the token and the session of a request. Then route it, and turn errors into pages."""
         if reason := refusal(request.method, request.headers, self._allowed_hosts, self.public_url):
             return PlainTextResponse(reason, 403)
-        path, params = _path(request), decode_params(request.scope["query_string"])
+
+        path = _path(request)
+        params = decode_params(request.scope["query_string"])
         if path in _STATIC:
             return Response((_HERE / "static" / path).read_bytes(), media_type=_STATIC[path])
+
+        # Everything else needs the token, or the session that a browser gets for it.
         token = params.pop("token", "")
         target = _own_page(f"{path}?{encode_params(params)}")
         if matches(token, self.token):
@@ -170,16 +183,19 @@ class Console:
         if session is None or session.expired:
             return await self._ask_for_token(request, target)
         session.last_seen = time.monotonic()
+
+        # A form needs the CSRF token. `session.target` is the page to return to after a login or "Show values".
         if request.method == "POST":
             form = await _read_form(request, _MAX_BODY)
             if path == "login" and matches(form.get("token", ""), self.token):  # another tab has sent it first
                 return await self._admit(request, _own_page(form.get("next", "")))
             if not matches(form.pop("csrf", ""), session.csrf):
                 return PlainTextResponse("The CSRF token is missing or invalid. Reload the page.", 403)
-            params = decode_params(form.pop("state", "")) | form
+            params = decode_params(form.pop("state", "")) | form  # `state` comes from the previous dialog
             session.target = _own_page(params.get("next", session.target))
         elif path in VIEWS:
             session.target = target
+
         try:
             return await self._route(request, session, path, params)
         except AuthenticationFailed as error:  # a wrong or changed password, or authentication was just enabled
@@ -191,21 +207,32 @@ class Console:
             return self._error(request, session, _status_of(error), error)
 
     async def _route(self, request: Request, session: BrowserSession, path: str, params: dict[str, str]) -> Response:
+        """Handle a request of a valid session: a login, a logout, or else a page or an action of its account."""
         if request.method == "POST" and path == "login":
             return await self._log_in(request, session, params.get("user", ""), params.get("password", ""))
         if request.method == "POST" and path == "logout":
             await self._log_out(session)
             return RedirectResponse(_base(request) + "/", 303)
+
+        # No login is needed if the cluster has no users, or if the session may use the client certificate.
         if session.account is None or session.account.ended:
-            session.account = None
+            session.account = None  # also if the next line raises
             session.account = await self._accounts.without_login(certificate=session.certificate)
             if session.account is None:
                 return self._login_form(request, session, 401)
             if session.account.user:
                 audit_log.info("%r from %s: logged in with the certificate", session.account.user, _peer(request))
-        values = Values(session.account.feed.schemas, session.show_values, session.revealed)
-        page = PageRequest(session.account, params, _base(request), path, _peer(request), values)
-        page = replace(page, is_refresh="x-refresh" in request.headers)
+
+        page = PageRequest(
+            account=session.account,
+            params=params,
+            base=_base(request),
+            path=path,
+            peer=_peer(request),
+            values=Values(session.account.feed.schemas, shown=session.show_values, revealed=session.revealed),
+            is_refresh="x-refresh" in request.headers,
+        )
+
         if request.method == "POST" and path == "values":
             _set_visibility(session, page)
             return self._redirect(request, session, session.target)
@@ -218,23 +245,30 @@ class Console:
 
     async def _show(self, request: Request, session: BrowserSession, page: PageRequest) -> Response:
         """Render a page. During an outage it has its last data, marked as stale."""
-        account, view = page.account, VIEWS[page.path]
+        account = page.account
+        view = VIEWS[page.path]
         render = partial(self._render, request, f"{page.path or 'overview'}.html", page=page, session=session)
         key = (page.target, page.values, *account.feed.ranges)
+
         try:
             await account.ready()
             variables, counts = await asyncio.gather(view(page), overview.counts(account))
         except CoordError as error:
+            # The cluster page has its own view of an outage, and a rejected user must not see old data.
             if _status_of(error) != 503 or page.path == "cluster" or not account.feed.ranges:
                 raise
-            kept = account.pages.get(key)
-            if kept is None and account.feed.revision:
+
+            last_data = account.pages.get(key)
+            if last_data is None and account.feed.revision:
                 with suppress(CoordError, TimeoutError):  # some pages need only what the watch has delivered
-                    kept = (await asyncio.wait_for(view(page), 2 * PATIENCE), account.last_contact)
-            if kept is None:
+                    last_data = (await asyncio.wait_for(view(page), 2 * PATIENCE), account.last_contact)
+            if last_data is None:
                 raise
+
+            variables, data_time = last_data
             problem = account.problem or f"The cluster did not respond: {clip(error, 200)}."
-            return render(stale=problem, data_time=kept[1], **kept[0])
+            return render(stale=problem, data_time=data_time, **variables)
+
         account.keep_page(key, variables | {"counts": counts})
         return render(stale=account.problem or "", counts=counts, **variables)
 
@@ -247,9 +281,11 @@ class Console:
         else:
             async with self._accounts.connect() as client:
                 variables = await cluster.outage(client)
+
         return self._render(request, "outage.html", session=session, **variables)
 
     async def _ask_for_token(self, request: Request, target: str) -> Response:
+        """Show the form for the token, or admit the browser if it has submitted that form with the right one."""
         error = None
         if request.method == "POST" and _path(request) == "login":
             form = await _read_form(request, _MAX_TOKEN_BODY)
@@ -257,6 +293,7 @@ class Console:
             if matches(form.get("token", "").strip(), self.token):
                 return await self._admit(request, target)
             error = "The token is wrong." if "token" in form else "The session has ended."
+
         return self._render(request, "login.html", 401, needs_token=True, target=target, error=error)
 
     async def _admit(self, request: Request, target: str) -> Response:
@@ -266,17 +303,22 @@ class Console:
             session = BrowserSession(show_values=self._show_values)
             self._sessions[session.id] = session
         session.certificate = self._certificate_user
+
         await self._release_accounts()
         return self._redirect(request, session, target)
 
     async def _log_in(self, request: Request, session: BrowserSession, user: str, password: str) -> Response:
-        name, peer = clip(user), _peer(request)
+        """Verify a password, and replace the session with a new one for that user."""
+        name = clip(user)
+        peer = _peer(request)
         await self._log_out(session)
+
         if not self._logins.admit(name, peer):
             audit_log.warning("%r from %s: login refused after too many failures", name, peer)
             response = self._login_form(request, session, 429, "Too many failed logins. Try again in a minute.")
             response.headers["Retry-After"] = str(LOGIN_WINDOW)
             return response
+
         try:
             account = await self._accounts.log_in(user, password)
         except CoordError as error:
@@ -284,14 +326,17 @@ class Console:
             raise
         self._logins.forget(name, peer)
         audit_log.info("%r from %s: logged in", name, peer)
+
         self._sessions.pop(session.id, None)  # another user may have planted or seen the old cookie
         renewed = BrowserSession(account=account, show_values=self._show_values)
         self._sessions[renewed.id] = renewed
         return self._redirect(request, renewed, session.target)
 
     async def _log_out(self, session: BrowserSession) -> None:
-        session.account, session.certificate = None, False
-        session.show_values, session.revealed = self._show_values, frozenset()
+        session.account = None
+        session.certificate = False
+        session.show_values = self._show_values
+        session.revealed = frozenset()
         await self._release_accounts()
 
     def _login_form(self, request: Request, session: BrowserSession, status: int, error: object = None) -> Response:
@@ -305,6 +350,7 @@ class Console:
         return response
 
     async def _release_accounts(self) -> None:
+        """Drop the expired sessions, and close the accounts that no session uses."""
         self._sessions = {name: session for name, session in self._sessions.items() if not session.expired}
         await self._accounts.retain([session.account for session in self._sessions.values()])
 
@@ -312,22 +358,35 @@ class Console:
         """Show the dialog of an action, or apply it once that dialog has been confirmed."""
         if not self._write:
             return self._error(request, session, 403, "The console is read-only. Start it with --write.")
+
         if request.method != "POST" or "confirmed" not in page.params or action.apply is None:
-            params = {name: value for name, value in page.params.items() if name != "confirmed"}
-            prompt = await action.prompt(replace(page, params=params))
-            state = encode_params({**params, **prompt.state})
-            command = prompt.command and prompt.command.format(self._global_options(page.account))
-            return self._render(
-                request, "prompt.html", page=page, session=session, prompt=prompt, state=state, command=command
-            )
+            return await self._show_dialog(request, session, page, action)
+
         try:
             message = await action.apply(page)
         except CoordError as error:
             audit_log.warning("%s from %s: %s failed: %r", page.author, page.peer, page.path, clip(error, 500))
             raise
+
         audit_log.info("%s from %s: %s", page.author, page.peer, json.dumps(message, ensure_ascii=False))
         page.account.ticks += 1  # expires cached results
         return PlainTextResponse(message.encode("utf-8", "backslashreplace"))
+
+    async def _show_dialog(
+        self, request: Request, session: BrowserSession, page: PageRequest, action: Action
+    ) -> Response:
+        """Render the dialog of an action, with the equivalent command line."""
+        params = {name: value for name, value in page.params.items() if name != "confirmed"}
+        prompt = await action.prompt(replace(page, params=params))
+        state = encode_params({**params, **prompt.state})  # the form sends it back with the confirmation
+
+        command = None
+        if prompt.command is not None:
+            command = prompt.command.format(self._global_options(page.account))
+
+        return self._render(
+            request, "prompt.html", page=page, session=session, prompt=prompt, state=state, command=command
+        )
 
     def _global_options(self, account: Account) -> list[str]:
         """Return the options that make a `coord` command act on the same data, as the same user."""
@@ -361,17 +420,26 @@ def _set_visibility(session: BrowserSession, page: PageRequest) -> None:
     """Switch "Show values", or reveal or hide the secret in one key."""
     show = page.text("show") == "1"
     if key := page.raw("key"):
-        session.revealed = session.revealed | {key} if show else session.revealed - {key}
-        what = f"the secret in {clip(key, 500)!r}"
+        if show:
+            session.revealed |= {key}
+        else:
+            session.revealed -= {key}
+        subject = f"the secret in {clip(key, 500)!r}"
     else:
-        session.show_values, session.revealed, what = show, frozenset(), "values"
-    audit_log.info("%s from %s: %s %s", page.author, page.peer, "showed" if show else "hid", what)
+        session.show_values = show
+        session.revealed = frozenset()
+        subject = "values"
+
+    verb = "showed" if show else "hid"
+    audit_log.info("%s from %s: %s %s", page.author, page.peer, verb, subject)
 
 
 def _own_page(target: str) -> str:
     """Return the target of a redirect if it is one of the console's pages, and otherwise the overview."""
     path, _, query = target.partition("?")
-    return f"{path}?{encode_params(decode_params(query))}" if path in VIEWS else ""
+    if path not in VIEWS:
+        return ""
+    return f"{path}?{encode_params(decode_params(query))}"
 
 
 def _base(request: Request) -> str:
@@ -387,12 +455,13 @@ def _peer(request: Request) -> str:
 
 
 def _cookie_name(request: Request) -> str:
-    """Browsers share cookies between ports, so consoles on one host need different names."""
-    port = split_host(request.headers["host"])[1]
+    """Return a name that includes the port, because browsers share cookies between all ports of a host."""
+    _, port = split_host(request.headers["host"])
     return f"coord-console-{port or 'default'}"
 
 
 async def _read_form(request: Request, limit: int) -> dict[str, str]:
+    """Return the fields of a form, or none if the body has more than `limit` bytes."""
     body = bytearray()
     async for chunk in request.stream():
         body += chunk
@@ -402,8 +471,11 @@ async def _read_form(request: Request, limit: int) -> dict[str, str]:
 
 
 def _status_of(error: CoordError) -> int:
+    """Return the HTTP status for an error. 503 means that the cluster is unreachable."""
     if isinstance(error, PermissionDenied):
         return 403
     if isinstance(error, ConfigConflict):
         return 409
-    return 503 if isinstance(error, RequestError) and not isinstance(error, RequestRefused) else 400
+    if isinstance(error, RequestError) and not isinstance(error, RequestRefused):
+        return 503
+    return 400

@@ -20,6 +20,8 @@ _MAX_ENTRIES: Final = 256
 
 @dataclass(slots=True)
 class _Entry:
+    """The outcome of the latest read of one name. `task` is the next read, while that is in progress."""
+
     task: asyncio.Task[None] | None = None
     version: Hashable = None
     value: Any = None
@@ -43,9 +45,11 @@ class ReadCache:
         Raises:
             Exception: Any exception that the latest read raised.
         """
-        entry = self._entries[name] = self._entries.pop(name, _Entry())  # the most recently used comes last
+        entry = self._entries.pop(name, _Entry())
+        self._entries[name] = entry  # the most recently used comes last
         if len(self._entries) > _MAX_ENTRIES:
             del self._entries[next(iter(self._entries))]
+
         age = time.monotonic() - entry.finished
         outdated = entry.version != version or age >= _MAX_AGE or entry.error is not None
         throttled = entry.duration > PATIENCE and age < entry.duration * _IDLE_FACTOR and entry.error is None
@@ -53,8 +57,11 @@ class ReadCache:
             entry.task = asyncio.create_task(self._refresh(entry, read, version))
             self._tasks.add(entry.task)
             entry.task.add_done_callback(self._tasks.discard)
+
+        # Wait for the new result only if the previous read was fast.
         if entry.task is not None and entry.duration <= PATIENCE:
             await asyncio.wait([entry.task], timeout=PATIENCE)
+
         if entry.error is not None:
             raise entry.error.with_traceback(None)
         value: T | None = entry.value
@@ -63,10 +70,14 @@ class ReadCache:
     async def _refresh(self, entry: _Entry, read: Callable[[], Awaitable[Any]], version: Hashable) -> None:
         started = time.monotonic()
         try:
-            entry.value, entry.error = await read(), None
+            entry.value = await read()
+            entry.error = None
         except Exception as error:  # noqa: BLE001 - raised by get()
             entry.error = error
-        entry.task, entry.version, entry.finished = None, version, time.monotonic()
+
+        entry.task = None
+        entry.version = version
+        entry.finished = time.monotonic()
         entry.duration = entry.finished - started
 
     async def close(self) -> None:

@@ -17,6 +17,7 @@ NODE_WIDTH: Final = 210
 NODE_HEIGHT: Final = 46
 _COLUMN: Final = NODE_WIDTH + 150
 _ROW: Final = NODE_HEIGHT + 16
+_CYCLE_ROOM: Final = 44  # above a deadlock, for the arrow that closes the cycle
 _MAX_LOCKS: Final = 12
 _MAX_CONTENDERS: Final = 4
 
@@ -40,11 +41,20 @@ class LineChart:
 def line_chart(samples: Sequence[Sample]) -> LineChart:
     """Lay out samples, oldest first, on axes that end in round numbers."""
     now = time.time()
-    top = _round_up(max((each.value for each in samples), default=0))
+    top = _round_up(max((sample.value for sample in samples), default=0))
+
     age = now - samples[0].time if samples else 0
-    seconds = 30 if age <= 30 else max(120, 60 * math.ceil(age / 60))
-    points = [(100 - 100 * (now - each.time) / seconds, 30 - 30 * each.value / top) for each in samples]
-    return LineChart(" ".join(f"{x:.1f},{y:.1f}" for x, y in points), top, seconds)
+    seconds = 30
+    if age > seconds:
+        seconds = max(120, 60 * math.ceil(age / 60))  # whole minutes, at least two
+
+    # The present is at the right edge. In SVG, y grows downwards.
+    points = []
+    for sample in samples:
+        x = 100 - 100 * (now - sample.time) / seconds
+        y = 30 - 30 * sample.value / top
+        points.append(f"{x:.1f},{y:.1f}")
+    return LineChart(points=" ".join(points), top=top, seconds=seconds)
 
 
 def _round_up(value: float) -> int:
@@ -85,42 +95,67 @@ class WaitDiagram:
     height: int
 
 
+class _Arrow(NamedTuple):
+    """An edge before the layout. `source` and `target` are the names of the waiter's and the holder's nodes."""
+
+    source: str
+    target: str
+    lock: str
+    deadlocked: bool
+
+
 def wait_diagram(locks: Iterable[LockState], deadlocked: Collection[bytes]) -> WaitDiagram:
     """Lay out the first contended locks. `deadlocked` has the keys of the waiters that are part of a cycle."""
     nodes: dict[str, Node] = {}
-    arrows: list[tuple[str, str, str, bool]] = []
+    arrows: list[_Arrow] = []
 
-    def add(each: Contender) -> str:
-        name = str(each.owner) if each.owner.host else f"{each.lease:x}"
-        node = nodes.setdefault(name, Node(who(each), each.owner.task or f"lease {each.lease:x}"))
-        node.deadlocked |= each.key in deadlocked
+    def add(contender: Contender) -> str:
+        """Create the node of a contender's owner, unless it exists, and return its name."""
+        owner = contender.owner
+        name = str(owner) if owner.host else f"{contender.lease:x}"
+        node = nodes.setdefault(name, Node(title=who(contender), detail=owner.task or f"lease {contender.lease:x}"))
+        node.deadlocked |= contender.key in deadlocked
         return name
 
-    for lock in [lock for lock in locks if not lock.contenders[-1].holds][:_MAX_LOCKS]:
-        waiters = sorted((each for each in lock.contenders if not each.holds), key=lambda w: w.key not in deadlocked)
-        sources = [(add(each), each.key in deadlocked) for each in waiters[:_MAX_CONTENDERS]]
+    contended = [lock for lock in locks if not lock.contenders[-1].holds]
+    for lock in contended[:_MAX_LOCKS]:
+        # Only the first waiters get a node of their own, so the deadlocked ones come first.
+        waiters = [contender for contender in lock.contenders if not contender.holds]
+        waiters.sort(key=lambda waiter: waiter.key not in deadlocked)
+        sources = [(add(waiter), waiter.key in deadlocked) for waiter in waiters[:_MAX_CONTENDERS]]
         if more := waiters[_MAX_CONTENDERS:]:
-            nodes[name := f"more {len(nodes)}"] = Node(f"{len(more):,} more", "waiting")
-            sources.append((name, False))
-        for holder in map(add, lock.holders[:_MAX_CONTENDERS]):
-            arrows += ((source, holder, lock.name, stuck) for source, stuck in sources)
-    width, height = _lay_out(nodes, [(source, target) for source, target, _, _ in arrows])
-    edges = [_edge(nodes[source], nodes[target], name, stuck) for source, target, name, stuck in arrows]
-    return WaitDiagram(list(nodes.values()), edges, width, height)
+            summary = f"more {len(nodes)}"
+            nodes[summary] = Node(title=f"{len(more):,} more", detail="waiting")
+            sources.append((summary, False))
+
+        for holder in lock.holders[:_MAX_CONTENDERS]:
+            target = add(holder)
+            arrows += (_Arrow(source, target, lock=lock.name, deadlocked=stuck) for source, stuck in sources)
+
+    width, height = _lay_out(nodes, arrows)
+    edges = [_edge(nodes[arrow.source], nodes[arrow.target], arrow.lock, arrow.deadlocked) for arrow in arrows]
+    return WaitDiagram(nodes=list(nodes.values()), edges=edges, width=width, height=height)
 
 
-def _lay_out(nodes: dict[str, Node], arrows: Sequence[tuple[str, str]]) -> tuple[int, int]:
+def _lay_out(nodes: dict[str, Node], arrows: Sequence[_Arrow]) -> tuple[int, int]:
     """Position each tree of waiters below the previous one, and return the total size."""
     waiters: dict[str, list[str]] = defaultdict(list)
-    for source, target in arrows:
-        waiters[target].append(source)
-    waiting = {source for source, _ in arrows}
+    for arrow in arrows:
+        waiters[arrow.target].append(arrow.source)
+    waiting = {arrow.source for arrow in arrows}
+
+    # Deadlocks come first. Any other tree begins at a holder that waits for nothing.
+    roots = sorted(nodes, key=lambda name: (not nodes[name].deadlocked, name in waiting))
     depths: dict[str, int] = {}
     top = 8
-    for root in sorted(nodes, key=lambda name: (not nodes[name].deadlocked, name in waiting)):
+    for root in roots:
         if root in depths:
             continue
-        depths[root], rows, tree = 0, Counter[int](), [root]
+
+        # Walk the tree breadth first: the list grows during the loop. Each depth is a column.
+        depths[root] = 0
+        rows: Counter[int] = Counter()  # the number of nodes at each depth
+        tree = [root]
         for name in tree:
             nodes[name].y = top + rows[depths[name]] * _ROW
             rows[depths[name]] += 1
@@ -128,23 +163,39 @@ def _lay_out(nodes: dict[str, Node], arrows: Sequence[tuple[str, str]]) -> tuple
                 if waiter not in depths:
                     depths[waiter] = depths[name] + 1
                     tree.append(waiter)
-        if nodes[root].deadlocked:  # room for the arrow that closes the cycle
+
+        if nodes[root].deadlocked:
             for name in tree:
-                nodes[name].y += 44
-            top += 44
+                nodes[name].y += _CYCLE_ROOM
+            top += _CYCLE_ROOM
         top += max(rows.values()) * _ROW + 8
+
+    # The roots are in the rightmost column.
     deepest = max(depths.values(), default=0)
     for name, depth in depths.items():
         nodes[name].x = 2 + (deepest - depth) * _COLUMN
-    return deepest * _COLUMN + NODE_WIDTH + 4, top - 16
+
+    width = deepest * _COLUMN + NODE_WIDTH + 4
+    height = top - 16
+    return width, height
 
 
 def _edge(source: Node, target: Node, lock: str, deadlocked: bool) -> Edge:
+    """Return the arrow from a waiter to a holder, as an SVG path."""
     if source.x < target.x:
-        x1, y1, x2, y2 = source.x + NODE_WIDTH, source.y + NODE_HEIGHT / 2, target.x - 2, target.y + NODE_HEIGHT / 2
+        # From the right side of the waiter to the left side of the holder.
+        x1 = source.x + NODE_WIDTH
+        y1 = source.y + NODE_HEIGHT / 2
+        x2 = target.x - 2
+        y2 = target.y + NODE_HEIGHT / 2
         path = f"M{x1},{y1} H{x2 - 50} C{x2 - 20},{y1} {x2 - 40},{y2} {x2 - 8},{y2} H{x2}"
-        return Edge(lock, deadlocked, path, x1 + 62, y1 - 7)
-    x1, y1, x2, y2 = source.x + NODE_WIDTH * 2 // 3, source.y, target.x + NODE_WIDTH // 3, target.y - 2
+        return Edge(lock=lock, deadlocked=deadlocked, path=path, label_x=x1 + 62, label_y=y1 - 7)
+
+    # An arrow that leads back, such as the one that closes a cycle, runs above both nodes.
+    x1 = source.x + NODE_WIDTH * 2 // 3
+    y1 = source.y
+    x2 = target.x + NODE_WIDTH // 3
+    y2 = target.y - 2
     top = min(y1, y2) - 26
     path = f"M{x1},{y1} V{top + 10} q0,-10 -10,-10 H{x2 + 10} q-10,0 -10,10 V{y2}"
-    return Edge(lock, deadlocked, path, (x1 + x2) / 2, top - 7)
+    return Edge(lock=lock, deadlocked=deadlocked, path=path, label_x=(x1 + x2) / 2, label_y=top - 7)

@@ -14,6 +14,8 @@ from coord import Tls
 from coord.console.masking import MASK
 
 _MAX_WORD: Final = 200
+_CREDENTIALS: Final = re.compile(r"^(?!\s*(?:unixs?|file):/)(\s*\w+://)?.*@")
+"""Matches a scheme and the user and password after it. A path may contain "@", so sockets and folders never match."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +34,14 @@ class Command:
 
     def format(self, global_options: Sequence[str]) -> str:
         """Return the command line, or an empty string if an argument cannot be displayed verbatim."""
-        own = [*self.options, *self.arguments]
         separator = ["--"] if any(word.startswith("-") for word in self.arguments) else []
         words = ["coord", *global_options, *self.verb.split(), *self.options, *separator, *self.arguments]
-        if all(len(word) <= _MAX_WORD and MASK not in word for word in own) and all(map(str.isprintable, words)):
-            return shlex.join(words)
-        return ""
+
+        if any(len(word) > _MAX_WORD or MASK in word for word in (*self.options, *self.arguments)):
+            return ""
+        if not all(word.isprintable() for word in words):
+            return ""
+        return shlex.join(words)
 
 
 def endpoints_of(url: str | Sequence[str] | None) -> str:
@@ -48,18 +52,19 @@ def endpoints_of(url: str | Sequence[str] | None) -> str:
 
 def connection_options(url: str | Sequence[str] | None, tls: Tls | None) -> list[str]:
     """Return the global options that select the console's cluster. Passwords and PEM contents are left out."""
-    endpoints = endpoints_of(url)
-    options = [f"--endpoints={_without_credentials(endpoints)}"] if endpoints else []
-    if tls is not None:
-        files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
-        options += [
-            f"--{name}={Path(path).absolute()}"
-            for name, path in files.items()
-            if path is not None and not isinstance(path, bytes)
-        ]
-        options += ["--insecure-skip-tls-verify"] * tls.insecure_skip_verify
+    options = []
+    if endpoints := endpoints_of(url):
+        options.append(f"--endpoints={_without_credentials(endpoints)}")
+    if tls is None:
+        return options
+
+    for name, path in (("cacert", tls.ca), ("cert", tls.cert), ("key", tls.key)):
+        if path is not None and not isinstance(path, bytes):
+            options.append(f"--{name}={Path(path).absolute()}")
+    if tls.insecure_skip_verify:
+        options.append("--insecure-skip-tls-verify")
     return options
 
 
 def _without_credentials(endpoints: str) -> str:
-    return ",".join(re.sub(r"^(?!\s*(?:unixs?|file):/)(\s*\w+://)?.*@", r"\1", each) for each in endpoints.split(","))
+    return ",".join(_CREDENTIALS.sub(r"\1", endpoint) for endpoint in endpoints.split(","))

@@ -22,6 +22,8 @@ SERVICES: Final = b"coord/services/"
 TAIL_LENGTH: Final = 5000
 
 _BACKFILL: Final = 200  # revisions to replay, so that a new console has something to show
+_MAX_DEPARTURES: Final = 200
+_MAX_RECIPE_NAME: Final = 24
 _MAX_KEY: Final = 2000
 _MAX_VALUE: Final = 1000
 _PERMISSION_INTERVAL: Final = 2.0
@@ -66,17 +68,22 @@ class Feed:
     """
 
     def __init__(self, client: aio.Client, user: str | None) -> None:
-        self._client, self._user = client, user
-        self._versions: Counter[bytes] = Counter()
-        self._start = 0
-        self.started = asyncio.Event()
+        self._client = client
+        self._user = user
+        self._versions: Counter[bytes] = Counter()  # the number of events, by recipe
+        self._start = 0  # the revision of the store when the watch began
+
         self.locks = LockIndex(client)
         self.schemas = SchemaIndex()
         self.tail: deque[TailEvent] = deque(maxlen=TAIL_LENGTH)
-        self.departures: deque[Departure] = deque(maxlen=200)
+        self.departures: deque[Departure] = deque(maxlen=_MAX_DEPARTURES)
+
+        self.started = asyncio.Event()
         self.ranges: list[KeyRange] = [_EVERYTHING]
         self.writable = WriteAccess()
-        self.revision = self.total = self.gap = 0
+        self.revision = 0
+        self.total = 0
+        self.gap = 0
         self.error: CoordError | None = None
 
     @property
@@ -95,37 +102,58 @@ class Feed:
             try:
                 await self._follow(backfill)
             except* Compacted:
+                # If only the backfill was compacted, there is no gap to report.
                 self.gap = 0 if backfill else self.revision
                 backfill = 0
             except* CoordError as group:
-                self.error = group.exceptions[0] if isinstance(group.exceptions[0], CoordError) else None
+                self.error = _first_error(group)
                 if isinstance(self.error, AuthenticationFailed | PermissionDenied):
                     self.ranges = []
                 self.started.set()
                 await asyncio.sleep(1)
+
+            # The next watch begins at the current revision, because a backfill would record events twice.
             if self.total:
-                self.gap, backfill = self.revision, 0
+                self.gap = self.revision
+                backfill = 0
 
     async def _follow(self, backfill: int) -> None:
+        """Watch the readable keys, beginning `backfill` revisions ago, until an error occurs."""
         self.ranges = await self._readable()
-        self._start = self.revision = (await self._client.range(self.ranges[0][0], count_only=True)).header.revision
+
+        # Any read returns the current revision, but it must be of a key that the user may read.
+        readable_key, _ = self.ranges[0]
+        response = await self._client.range(readable_key, count_only=True)
+        self._start = response.header.revision
+        self.revision = self._start
+
         await self._read_schemas()
         self.locks = LockIndex(self._client)
         self.error = None
+
+        first_revision = max(1, self._start + 1 - backfill)
         async with asyncio.TaskGroup() as group:
             for start, end in self.ranges:
-                group.create_task(self._watch(start, end, max(1, self._start + 1 - backfill)))
+                group.create_task(self._watch(start, end, first_revision))
             group.create_task(self._check_permissions())
-            await asyncio.wait([group.create_task(self.locks.scan(self.ranges))], timeout=PATIENCE)
+
+            # Pages wait only briefly for the scan. After that, they say that the locks are incomplete.
+            scan = group.create_task(self.locks.scan(self.ranges))
+            await asyncio.wait([scan], timeout=PATIENCE)
             self.started.set()
 
     async def _read_schemas(self) -> None:
-        after_schemas = SCHEMAS[:-1] + b"0"
+        """Read the published schemas, as far as they lie in the readable ranges."""
+        after_schemas = SCHEMAS[:-1] + b"0"  # "0" follows "/"
         for start, end in self.ranges:
-            first, last = max(start, SCHEMAS), after_schemas if end == b"\0" else min(end, after_schemas)
-            if first < last:
-                for item in (await self._client.range(first, range_end=last)).items:
-                    self.schemas.add(item)
+            first = max(start, SCHEMAS)
+            last = after_schemas if end == b"\0" else min(end, after_schemas)
+            if first >= last:
+                continue
+
+            response = await self._client.range(first, range_end=last)
+            for item in response.items:
+                self.schemas.add(item)
 
     async def _check_permissions(self) -> None:
         """Raise when the user's permissions change. Servers check them only when a watch is created."""
@@ -137,27 +165,38 @@ class Feed:
                 raise
             except CoordError:
                 continue  # the watch resumes after an outage without losing events
+
             if ranges != self.ranges:
                 raise PermissionDenied(f"the permissions of user {self._user!r} have changed")
 
     async def _readable(self) -> list[KeyRange]:
         """Return the key ranges that the user's roles can read, relative to the namespace, and update `writable`."""
-        auth, namespace = self._client.auth, self._client.namespace
+        auth = self._client.auth
+        namespace = self._client.namespace
         if self._user is None or "root" in (roles := await auth.user_roles(self._user)):
             self.writable = WriteAccess()
             return [_EVERYTHING]
+
         permissions = [granted for role in roles for granted in await auth.permissions(role)]
         self.writable = WriteAccess(namespace, tuple(permissions))
+
         ranges: set[KeyRange] = set()
         for granted in permissions:
-            start, end = granted.key, granted.range_end
             if granted.access is Access.WRITE:
                 continue
-            if start <= (namespace or b"\0") and (end == b"\0" or (namespace and end > namespace + b"\xff")):
+            start = granted.key
+            end = granted.range_end
+
+            begins_before_namespace = start <= (namespace or b"\0")
+            ends_after_namespace = end == b"\0" or (namespace and end > namespace + b"\xff")
+            if begins_before_namespace and ends_after_namespace:
                 return [_EVERYTHING]
+
             if start.startswith(namespace):
-                inside = not end or end.startswith(namespace)
-                ranges.add((start.removeprefix(namespace), end.removeprefix(namespace) if inside else b"\0"))
+                ends_inside = not end or end.startswith(namespace)
+                relative_end = end.removeprefix(namespace) if ends_inside else b"\0"
+                ranges.add((start.removeprefix(namespace), relative_end))
+
         if not ranges:
             raise PermissionDenied(f"user {self._user!r} has no read permission")
         return sorted(ranges)
@@ -169,20 +208,40 @@ class Feed:
         async with watch:
             async for batch in watch:
                 for event in batch.events:
-                    self._record(event, time.time() if batch.revision > self._start else 0.0)
+                    now = time.time() if batch.revision > self._start else 0.0
+                    self._record(event, now)
                 self.revision = max(self.revision, batch.revision)
 
     def _record(self, event: WatchEvent, now: float) -> None:
+        """Add an event to everything that is derived from the watch. `now` is 0 for an event of the backfill."""
         item = event.item
         self.total += 1
         self.schemas.add(item)
-        value = item.value[:_MAX_VALUE]
-        self.tail.append(TailEvent(item.mod_revision, now, event.kind.value, item.key[:_MAX_KEY], value))
+        self.tail.append(
+            TailEvent(
+                revision=item.mod_revision,
+                time=now,
+                kind=event.kind.value,
+                key=item.key[:_MAX_KEY],
+                value=item.value[:_MAX_VALUE],
+            )
+        )
+
         if item.key.startswith(b"coord/"):
-            self._versions[item.key[6:30].partition(b"/")[0]] += 1
-        if now:
+            recipe, _, _ = item.key.removeprefix(b"coord/")[:_MAX_RECIPE_NAME].partition(b"/")
+            self._versions[recipe] += 1
+
+        if now:  # the scan covers what happened before the watch began
             self.locks.apply(event)
-        if event.kind is EventKind.DELETE and item.key.startswith(SERVICES) and b"/!" not in item.key:
+
+        is_instance = item.key.startswith(SERVICES) and b"/!" not in item.key  # "!" marks other keys, such as drains
+        if event.kind is EventKind.DELETE and is_instance:
             service, _, instance = as_text(item.key[len(SERVICES) : _MAX_KEY]).partition("/")
             clean = event.previous is not None and b'"state":"leaving"' in event.previous.value
-            self.departures.appendleft(Departure(unquote(service), clip(instance), now, clean))
+            self.departures.appendleft(Departure(service=unquote(service), id=clip(instance), time=now, clean=clean))
+
+
+def _first_error(group: ExceptionGroup[CoordError]) -> CoordError | None:
+    """Return the first exception of a group, or None if that is a group itself."""
+    first = group.exceptions[0]
+    return first if isinstance(first, CoordError) else None

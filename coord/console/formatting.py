@@ -41,15 +41,22 @@ def to_bytes(value: object) -> bytes:
 
 def duration(seconds: float) -> str:
     """Format a duration in the largest unit that gives a value of at least 2."""
-    return next((f"{seconds / size:.0f} {unit}" for size, unit in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")
+    for length, unit in _UNITS:
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.0f} s"
 
 
 def schedule(text: str) -> str:
     """Format the schedule of a periodic job. Intervals are given in seconds."""
     if (match := re.fullmatch(r"(\d{1,9}) s", text)) is None:
         return clip(text, 60)
+
     seconds = int(match[1])
-    return "every " + next((f"{seconds // size} {unit}" for size, unit in _UNITS if not seconds % size), text)
+    for length, unit in _UNITS:
+        if seconds % length == 0:
+            return f"every {seconds // length} {unit}"
+    return f"every {text}"
 
 
 def labelled(row: Markup, columns: Sequence[str]) -> Markup:
@@ -62,8 +69,15 @@ def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
     """Format a Unix time relative to now, with the absolute time as its tooltip."""
     if not timestamp or not 0 < timestamp < _YEAR_3000:
         return Markup('<span class="muted">{}</span>').format(unknown)
+
     elapsed = time.time() - timestamp
-    text = "just now" if abs(elapsed) < 1 else f"{duration(elapsed)} ago" if elapsed > 0 else f"in {duration(-elapsed)}"
+    if abs(elapsed) < 1:
+        text = "just now"
+    elif elapsed > 0:
+        text = f"{duration(elapsed)} ago"
+    else:
+        text = f"in {duration(-elapsed)}"
+
     exact = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(timestamp))
     return Markup('<time title="{}">{}</time>').format(exact, text)
 
@@ -78,7 +92,8 @@ def size(count: float) -> str:
 
 def plural(count: int, noun: str) -> str:
     """Format a count with its noun."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    suffix = "" if count == 1 else "s"
+    return f"{count:,} {noun}{suffix}"
 
 
 def host_and_pid(of: OwnerInfo | ProcessInfo | JobFailure) -> str:
@@ -88,7 +103,9 @@ def host_and_pid(of: OwnerInfo | ProcessInfo | JobFailure) -> str:
 
 def process(owner: OwnerInfo) -> str:
     """Describe an owner's process, or the custom value that the owner stored instead."""
-    return host_and_pid(owner) if owner.host else address(owner.raw, 60)
+    if owner.host:
+        return host_and_pid(owner)
+    return address(owner.raw, 60)
 
 
 def who(contender: Contender) -> str:
@@ -98,15 +115,23 @@ def who(contender: Contender) -> str:
 
 def sentence(text: str, limit: int = 400) -> str:
     """Format a text from the history. It may quote a leader's value, which can be an address with a password."""
-    return clip(" ".join(address(word, limit) for word in text.split(" ")[:limit]), limit)
+    words = text.split(" ")[:limit]
+    return clip(" ".join(address(word, limit) for word in words), limit)
 
 
 def pretty(text: str) -> str:
     """Indent a JSON object or array, unless that would alter a number or drop a duplicate field."""
     try:
-        compact = json.dumps(parsed := json.loads(text), separators=(",", ":"), ensure_ascii=False)
-        same = isinstance(parsed, dict | list) and compact.replace(" ", "") == text.replace(" ", "")
-        return clip(json.dumps(parsed, indent=2, ensure_ascii=False), 10 * len(text)) if same else text
+        parsed = json.loads(text)
+        if not isinstance(parsed, dict | list):
+            return text
+
+        compact = json.dumps(parsed, separators=(",", ":"), ensure_ascii=False)
+        if compact.replace(" ", "") != text.replace(" ", ""):
+            return text
+
+        # Indenting a deeply nested value multiplies its size.
+        return clip(json.dumps(parsed, indent=2, ensure_ascii=False), 10 * len(text))
     except (ValueError, RecursionError):
         return text
 

@@ -41,33 +41,43 @@ class LockIndex:
         """Add the contenders that existed before the watch began. `ranges` are those that the user may read."""
         try:
             self._add(await self._read_through_leases())
-        except PermissionDenied:
+        except PermissionDenied:  # a restricted user may not be able to inspect all leases
             for start, end in ranges:
                 with suppress(PermissionDenied):
                     self._add(await self._read_range(start, end))
+
         self._deleted.clear()
         self.complete = True
 
     async def _read_through_leases(self) -> list[KeyValue]:
         """Read all contenders without listing the store. Unlike `inventory`, this has no time limit."""
         client = self._client
-        leases = await _read_all(await client.lease.list(), partial(client.lease.time_to_live, keys=True, timeout=None))
+        lease_ids = await client.lease.list()
+        leases = await _read_all(lease_ids, partial(client.lease.time_to_live, keys=True, timeout=None))
+
         keys = [key for lease in leases for key in lease.keys if _may_contend(key, lease.id)]
-        return [item for item in await _read_all(keys, partial(client.get, timeout=None)) if item is not None]
+        items = await _read_all(keys, partial(client.get, timeout=None))
+        return [item for item in items if item is not None]
 
     async def _read_range(self, start: bytes, end: bytes) -> list[KeyValue]:
         """Read the contenders in a range, skipping the queues. The watch reports what changes between the pages."""
-        found: list[KeyValue] = []
+        contenders: list[KeyValue] = []
         while True:
             page = await self._client.range(start, range_end=end or None, limit=_PAGE, timeout=None)
-            found += [item for item in page.items if _may_contend(item.key, item.lease)]
+            contenders += [item for item in page.items if _may_contend(item.key, item.lease)]
             if not page.more:
-                return found
+                return contenders
+
             last = page.items[-1].key
-            start = b"coord/queues0" if last.startswith(b"coord/queues/") else last + b"\0"
+            if last.startswith(b"coord/queues/"):
+                start = b"coord/queues0"  # the first key after all queues
+            else:
+                start = last + b"\0"
 
     def _add(self, items: Iterable[KeyValue]) -> None:
-        self._items = {item.key: item for item in items if item.key not in self._deleted} | self._items
+        """Add the result of a scan. Whatever the watch has reported meanwhile takes precedence."""
+        scanned = {item.key: item for item in items if item.key not in self._deleted}
+        self._items = scanned | self._items
         self._graph = None
 
     def apply(self, event: WatchEvent) -> None:
@@ -80,7 +90,9 @@ class LockIndex:
                 self._deleted.add(item.key)
             if self._items.pop(item.key, None) is None:
                 return
-        self._graph, self._revision = None, item.mod_revision
+
+        self._graph = None
+        self._revision = item.mod_revision
 
     @property
     def graph(self) -> LockGraph:
@@ -93,18 +105,24 @@ class LockIndex:
     @property
     def cycles(self) -> list[tuple[LockWait, ...]]:
         """The deadlocks in `graph`."""
-        _ = self.graph
+        _ = self.graph  # also computes the cycles, if the graph has changed
         return self._cycles
 
 
 def _may_contend(key: bytes, lease: int) -> bool:
-    """The key of a lock names its lease, unless the lock was handed over. Such a key has the form ``<lease>-<n>``."""
-    tail = key.rpartition(b"/")[2]
-    return bool(lease) and (tail.startswith(b"%x" % lease) or _TICKET.fullmatch(tail) is not None)
+    """Return whether a key may belong to a holder or a waiter.
+
+    The key of a lock names its lease, unless the lock was handed over. Such a key has the form ``<lease>-<n>``.
+    """
+    if not lease:
+        return False
+    _, _, tail = key.rpartition(b"/")
+    return tail.startswith(b"%x" % lease) or _TICKET.fullmatch(tail) is not None
 
 
 async def _read_all(names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:
-    found: list[T] = []
+    """Call `read` for each name, with a limited number of calls at a time."""
+    results: list[T] = []
     for start in range(0, len(names), _CONCURRENCY):
-        found += await asyncio.gather(*map(read, names[start : start + _CONCURRENCY]))
-    return found
+        results += await asyncio.gather(*map(read, names[start : start + _CONCURRENCY]))
+    return results

@@ -32,17 +32,30 @@ class Values:
 
     def text(self, value: object, limit: int = 200) -> str:
         """Format a payload, metadata or a message."""
-        return clip(value, limit) if self.shown or value in ("", b"") else MASK
+        if self.shown or value in ("", b""):
+            return clip(value, limit)
+        return MASK
 
     def error(self, text: str, limit: int = 500, *, raised: bool = True) -> str:
         """Format "Type: message". Without `raised`, the text is not an exception, so no part of it is a type."""
-        if self.shown or not raised or (kind := _EXCEPTION_TYPE.match(text)) is None:
+        if self.shown or not raised:
             return self.text(text, limit)
-        return clip(kind[0]) + f": {MASK}" * (kind[0] != text)
+
+        match = _EXCEPTION_TYPE.match(text)
+        if match is None:
+            return self.text(text, limit)
+
+        exception_type = match[0]
+        if exception_type == text:  # there is no message
+            return clip(exception_type)
+        return f"{clip(exception_type)}: {MASK}"
 
     def traceback(self, text: str, limit: int = 5000) -> str:
         """Format a traceback. Its messages and source lines are values; the locations of its frames are not."""
-        return clip(text if self.shown else "\n".join(_FRAME.findall(text[:limit])), limit)
+        if self.shown:
+            return clip(text, limit)
+        frames = _FRAME.findall(text[:limit])
+        return clip("\n".join(frames), limit)
 
     def stored(self, key: bytes, value: str | bytes, limit: int = 200) -> str:
         """Format the value of a key or of a configuration field."""
@@ -50,15 +63,18 @@ class Values:
 
     def change(self, key: bytes, before: str | None, after: str | None, limit: int) -> tuple[str | None, str | None]:
         """Format two values of a key. If they are long, the part that differs is kept."""
-        start = end = 0
+        common_prefix = 0
+        common_suffix = 0
         if before and after and max(len(before), len(after)) > limit:
-            start = _common_length(before, after)
-            end = _common_length(before[start:][::-1], after[start:][::-1])
+            common_prefix = _common_length(before, after)
+            common_suffix = _common_length(before[common_prefix:][::-1], after[common_prefix:][::-1])
 
         def show(text: str | None) -> str | None:
             if text is None:
                 return None
-            return _excerpt(text, start, len(text) - end, limit) if self.shows(key, text) else MASK
+            if not self.shows(key, text):
+                return MASK
+            return _excerpt(text, common_prefix, len(text) - common_suffix, limit)
 
         return show(before), show(after)
 
@@ -70,17 +86,27 @@ class Values:
 
 
 def _common_length(first: str, second: str) -> int:
-    differences = (index for index, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
-    return next(differences, min(len(first), len(second)))
+    """Return the number of characters at the beginning that both strings share."""
+    for index, (left, right) in enumerate(zip(first, second, strict=False)):
+        if left != right:
+            return index
+    return min(len(first), len(second))
 
 
 def _excerpt(text: str, start: int, end: int, limit: int) -> str:
     """Return a part of a text with some context. If it is too long, both of its ends are kept."""
-    start, end = max(0, start - _CONTEXT), end + _CONTEXT
+    start = max(0, start - _CONTEXT)
+    end += _CONTEXT
     part = text[start:end]
     if len(part) > limit:
         part = f"{part[: limit // 2]}…{part[-limit // 2 :]}"
-    return "…" * (start > 0) + part.replace("\r", "␍") + "…" * (end < len(text))
+
+    part = part.replace("\r", "␍")
+    if start > 0:
+        part = "…" + part
+    if end < len(text):
+        part += "…"
+    return part
 
 
 def address(value: str | bytes, limit: int = 120) -> str:
@@ -90,8 +116,14 @@ def address(value: str | bytes, limit: int = 120) -> str:
 
 def clip(value: object, limit: int = 120) -> str:
     """Shorten a value for display."""
-    text = as_text(value[: limit * 4 + 4]) if isinstance(value, bytes) else str(value)
-    return text if len(text) <= limit else text[:limit] + "…"
+    if isinstance(value, bytes):
+        text = as_text(value[: limit * 4 + 4])  # a character has at most four bytes
+    else:
+        text = str(value)
+
+    if len(text) <= limit:
+        return text
+    return text[:limit] + "…"
 
 
 def as_text(value: str | bytes) -> str:

@@ -36,7 +36,17 @@ class Paginated(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class PageRequest:
-    """A request from a logged-in user."""
+    """A request from a logged-in user.
+
+    Attributes:
+        account: The user's client and data.
+        params: The parameters of the URL, or of the submitted form.
+        base: The path under which the console is mounted.
+        path: The path of the page or action, relative to `base`.
+        peer: The address of the browser, for the audit log.
+        values: Decides which values this browser may see.
+        is_refresh: Whether a page that is already open is updating itself.
+    """
 
     account: Account
     params: Mapping[str, str]
@@ -74,7 +84,8 @@ class PageRequest:
             UsageError: If it is not a 64-bit integer.
         """
         try:
-            if abs(value := int(self.text(name) or "0", base)) < 2**63:
+            value = int(self.text(name) or "0", base)
+            if abs(value) < 2**63:
                 return value
         except ValueError:
             pass
@@ -87,13 +98,16 @@ class PageRequest:
 
     def paginate(self, items: Sequence[T], param: str = "offset", size: int = PAGE_SIZE) -> Paginated[T]:
         """Return the requested page of a list, or the last page if the list has become shorter."""
-        offset = max(0, min(self.number(param), (len(items) - 1) // size * size))
-        return Paginated(items[offset : offset + size], offset, len(items), size, param)
+        last_page_offset = (len(items) - 1) // size * size
+        offset = max(0, min(self.number(param), last_page_offset))
+        return Paginated(items=items[offset : offset + size], offset=offset, total=len(items), size=size, param=param)
 
     def url(self, path: str, /, **params: object) -> str:
         """Return the URL of a page. Parameters that are too long for a URL are dropped."""
         query = encode_params(params)
-        return f"{self.base}/{path}" + (f"?{query}" if 0 < len(query) < _MAX_URL else "")
+        if 0 < len(query) < _MAX_URL:
+            return f"{self.base}/{path}?{query}"
+        return f"{self.base}/{path}"
 
     @property
     def target(self) -> str:

@@ -41,7 +41,8 @@ class Past(Generic[T]):
 async def load(page: PageRequest, name: str | None, derive: Callable[[EventHistory], T]) -> Past[T]:
     """Return the history of a name, or of everything. `derive` runs in a thread, as there may be many events."""
     try:
-        since, until = parse_time(page.text("since")), parse_time(page.text("until"))
+        since = parse_time(page.text("since"))
+        until = parse_time(page.text("until"))
         if since is not None and until is not None and since > until:
             raise UsageError("the time range ends before it begins")
         return await _from_replay(page, name, Past(since=since, until=until), derive)
@@ -52,9 +53,14 @@ async def load(page: PageRequest, name: str | None, derive: Callable[[EventHisto
 async def _from_replay(
     page: PageRequest, name: str | None, past: Past[T], derive: Callable[[EventHistory], T]
 ) -> Past[T]:
+    """Return `past` with the history of its time range, or else the progress or the problem of the replay."""
+    # A replay is expensive for the server, so neither an automatic refresh nor a page during an outage starts one.
     replays = page.account.replays
-    is_passive = page.is_refresh or page.account.problem
-    replay = replays.find(name) if is_passive else await replays.open(name, past.since or past.until)
+    if page.is_refresh or page.account.problem:
+        replay = replays.find(name)
+    else:
+        replay = await replays.open(name, past.since or past.until)
+
     if replay is None:
         return Past(problem="This history is not loaded. Reload the page while the cluster is available.")
     if isinstance(replay.error, PermissionDenied):
@@ -67,13 +73,19 @@ async def _from_replay(
 
     def select() -> Past[T]:
         history = whole.select(since=past.since, until=past.until)
-        kept, total = (sum(event.server_time is None for event in each.events) for each in (history, whole))
-        return replace(past, history=history, derived=derive(history), omits_undated=kept < total)
+        omits_undated = _count_undated(history) < _count_undated(whole)
+        return replace(past, history=history, derived=derive(history), omits_undated=omits_undated)
 
-    return await _shared(page, select, (whole.first_revision, whole.events[-1:])) or Past(percent=100)
+    version = (whole.first_revision, whole.events[-1:])
+    return await _shared(page, select, version) or Past(percent=100)
+
+
+def _count_undated(history: EventHistory) -> int:
+    return sum(event.server_time is None for event in history.events)
 
 
 async def _shared(page: PageRequest, compute: Callable[[], Past[T]], version: object) -> Past[T] | None:
-    query = (page.text(each) for each in ("name", "kind", "since", "until", "group", "q"))
+    """Run `compute` in a thread, once for all tabs with the same query. Return None until there is a result."""
+    query = (page.text(param) for param in ("name", "kind", "since", "until", "group", "q"))
     key = (page.path, *query, *page.account.feed.ranges)
     return await page.account.cache.get(key, lambda: asyncio.to_thread(compute), version)

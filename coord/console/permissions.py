@@ -40,21 +40,34 @@ class WriteAccess:
             case "pause-job" | "resume-job" | "run-job":
                 return self._to_prefix(b"coord/every/%s/control/" % quoted)
             case "edit-field" | "save-field" | "rollback":
-                prefix, field = name.rstrip(b"/") + b"/", params.get("field")
-                fields = self.to_keys([prefix + to_bytes(field)]) if field else self._to_prefix(prefix)
-                return fields and self._to_prefix(b"coord/config/%s/" % quote(prefix, safe="").encode())
-        return self.to_keys([to_bytes(params["key"])] if "key" in params else [])
+                prefix = name.rstrip(b"/") + b"/"
+                if field := params.get("field"):
+                    to_fields = self.to_keys([prefix + to_bytes(field)])
+                else:
+                    to_fields = self._to_prefix(prefix)
+                history = b"coord/config/%s/" % quote(prefix, safe="").encode()
+                return to_fields and self._to_prefix(history)
+
+        # Revoking a lease names at most one of its keys. Its dialog checks the others.
+        if "key" not in params:
+            return True
+        return self.to_keys([to_bytes(params["key"])])
 
     def _to_prefix(self, prefix: bytes) -> bool:
-        return self._covers(prefix, prefix.removesuffix(b"/") + b"0")
+        return self._covers(prefix, prefix.removesuffix(b"/") + b"0")  # "0" follows "/"
 
     def _covers(self, start: bytes, end: bytes) -> bool:
+        """Return whether the write permissions together cover all keys from `start` up to `end`."""
         if self.granted is None:
             return True
+
+        # Advance through the permissions in key order. `position` is the first key that is not covered so far.
         position = self.namespace + start
-        for each in sorted(self.granted, key=lambda each: each.key):
-            if each.access is not Access.READ and each.key <= position:
-                if each.range_end == b"\0":
-                    return True
-                position = max(position, each.range_end or each.key + b"\0")
+        for permission in sorted(self.granted, key=lambda permission: permission.key):
+            if permission.access is Access.READ or permission.key > position:
+                continue
+            if permission.range_end == b"\0":  # no upper bound
+                return True
+            position = max(position, permission.range_end or permission.key + b"\0")
+
         return position >= self.namespace + end

@@ -47,7 +47,9 @@ class Replay:
         """Return whether another replay would come closer to a Unix time."""
         if back_to is None or back_to >= (self.back_to or math.inf):
             return False
-        return self.history is None or (self.history.begins == "limit" and back_to < (self.history.first_time or 0))
+        if self.history is None:
+            return True
+        return self.history.begins == "limit" and back_to < (self.history.first_time or 0)
 
     def advance(self, done: int, total: int) -> None:
         """Record the progress, in revisions."""
@@ -58,18 +60,23 @@ class Replays:
     """Keeps the most recently used histories. All users share `turn`, because etcd delays writes during a replay."""
 
     def __init__(self, client: aio.Client, feed: Feed, turn: asyncio.Lock) -> None:
-        self._client, self._feed, self._turn = client, feed, turn
+        self._client = client
+        self._feed = feed
+        self._turn = turn
         self._kept: dict[str | None, tuple[Replay, asyncio.Task[None]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def find(self, name: str | None) -> Replay | None:
         """Return the history of a name if it is kept, and the user's permissions have not changed since."""
-        for outdated in [each for each, (replay, _) in self._kept.items() if replay.ranges != self._feed.ranges]:
-            self._drop(outdated)
+        outdated = [other for other, (replay, _) in self._kept.items() if replay.ranges != self._feed.ranges]
+        for other in outdated:
+            self._drop(other)
+
         if name not in self._kept:
             return None
-        self._kept[name] = self._kept.pop(name)  # the most recently used comes last
-        return self._kept[name][0]
+        replay, task = self._kept.pop(name)
+        self._kept[name] = (replay, task)  # the most recently used comes last
+        return replay
 
     async def open(self, name: str | None, back_to: float | None) -> Replay:
         """Like `find`, but start a replay if there is none, or it has failed or is too short. Wait briefly for it."""
@@ -81,21 +88,26 @@ class Replays:
         return replay
 
     def _start(self, name: str | None, back_to: float | None) -> Replay:
+        """Start a replay in place of any earlier one of this name, and drop the least recently used if necessary."""
         if name in self._kept:
             self._drop(name)
+
         replay = Replay(self._feed.ranges, back_to)
         task = asyncio.create_task(self._run(name, replay))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        self._kept[name] = replay, task
+
+        self._kept[name] = (replay, task)
         if len(self._kept) > MAX_REPLAYS:
             self._drop(next(iter(self._kept)))
         return replay
 
     def _drop(self, name: str | None) -> None:
-        self._kept.pop(name)[1].cancel()
+        _, task = self._kept.pop(name)
+        task.cancel()
 
     async def _run(self, name: str | None, replay: Replay) -> None:
+        """Replay a history, and then extend it with new events until cancelled."""
         try:
             async with self._turn:
                 replay.percent = 0
@@ -104,12 +116,15 @@ class Replays:
                 )
             replay.history = history
             replay.settled.set()
+
             async for part in self._client.follow_history(name, after=history.revision):
-                replay.history = history = history.extended(part, limit=MAX_EVENTS)
+                history = history.extended(part, limit=MAX_EVENTS)
+                replay.history = history
         except Exception as error:
             if not isinstance(error, CoordError):
                 logger.exception("the replay of the history failed")
-            replay.history, replay.error = None, error
+            replay.history = None
+            replay.error = error
             replay.settled.set()
 
     async def close(self) -> None:

@@ -34,11 +34,13 @@ class SchemaIndex:
 
     def add(self, item: KeyValue) -> None:
         """Record a key if it is a schema."""
-        if item.key.startswith(SCHEMAS):
-            with suppress(*_MALFORMED):
-                self._schemas[item.key] = (_prefix_in(item.key, SCHEMAS), json.loads(item.value))
-            if len(self._schemas) > _MAX_SCHEMAS:
-                del self._schemas[next(iter(self._schemas))]
+        if not item.key.startswith(SCHEMAS):
+            return
+
+        with suppress(*_MALFORMED):
+            self._schemas[item.key] = (_prefix_in(item.key, SCHEMAS), json.loads(item.value))
+        if len(self._schemas) > _MAX_SCHEMAS:
+            del self._schemas[next(iter(self._schemas))]
 
     def is_secret(self, key: bytes) -> bool:
         """Return whether any schema marks the value of a key, or a part of it, as secret."""
@@ -54,6 +56,7 @@ class SchemaIndex:
         return False
 
     def _fields(self, key: bytes) -> Iterator[Any]:
+        """Yield what each schema whose prefix contains the key says about it."""
         for prefix, schema in self._schemas.values():
             if key.startswith(prefix):
                 with suppress(*_MALFORMED):
@@ -61,37 +64,52 @@ class SchemaIndex:
 
 
 def _prefix_in(key: bytes, root: bytes) -> bytes:
-    return unquote_to_bytes(key.removeprefix(root).partition(b"/")[0])
+    """Return the prefix of the configuration that a key below `root` belongs to. It is quoted in the next segment."""
+    quoted, _, _ = key.removeprefix(root).partition(b"/")
+    return unquote_to_bytes(quoted)
 
 
 def _field(schema: Any, path: str) -> Any:
     """Return the schema of a field, or of the secret that contains it. An empty path means all fields."""
-    for name in path.split("/") if path else ():
+    if not path:
+        return schema
+
+    for name in path.split("/"):
         if not schema or schema.get("writeOnly"):
             break
+
+        # Of the unions, only "X or null" is followed. Any other counts as secret if one of its parts is.
         if "anyOf" in schema and schema["anyOf"][1:] != [{"type": "null"}]:
             return {"writeOnly": _has_secret(schema)}
         parent = schema.get("anyOf", [schema])[0]
+
+        # A name is a declared field, an entry that is listed by its digest, or any other entry of a mapping.
         digest = blake2b(name.encode(), digest_size=8).hexdigest()
-        other = parent.get("x-entries", {}).get(digest, parent.get("additionalProperties"))
-        schema = parent.get("properties", {}).get(name, other)
+        entry = parent.get("x-entries", {}).get(digest, parent.get("additionalProperties"))
+        schema = parent.get("properties", {}).get(name, entry)
+
     return schema
 
 
 def _has_secret(schema: Any) -> bool:
+    """Return whether any part of a schema is secret. One that is nested too deeply to tell counts as secret."""
     with suppress(RecursionError):
         return '"writeOnly": true' in json.dumps(schema)
     return True
 
 
 def _accepts(schema: Any, text: str) -> bool:
+    """Return whether a text is a member of the schema's enumeration, or a number or boolean within its limits."""
     if "anyOf" in schema:
-        return any(_accepts(each, text) for each in schema["anyOf"])
+        return any(_accepts(alternative, text) for alternative in schema["anyOf"])
     if "enum" in schema:
-        return any(text in (each, json.dumps(each)) for each in schema["enum"])
+        return any(text in (member, json.dumps(member)) for member in schema["enum"])
+
     try:
         value = json.loads(text.lower())
     except ValueError:
         return False
-    limits = (holds(value, schema[name]) for name, holds in _LIMITS.items() if name in schema)
-    return type(value) in _TYPES.get(schema.get("type"), ()) and all(limits)
+
+    if type(value) not in _TYPES.get(schema.get("type"), ()):
+        return False
+    return all(holds(value, schema[name]) for name, holds in _LIMITS.items() if name in schema)

@@ -8,7 +8,7 @@ import secrets
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers
@@ -61,25 +61,34 @@ class BrowserSession:
         return time.monotonic() - self.last_seen > IDLE_TIMEOUT
 
 
+class _Failure(NamedTuple):
+    time: float
+    user: str
+    peer: str
+
+
 class LoginLimit:
     """Limits the failed logins within `LOGIN_WINDOW` seconds, for each user name and for each peer address."""
 
     def __init__(self) -> None:
-        self._failures: list[tuple[float, str, str]] = []
+        self._failures: list[_Failure] = []
 
     def admit(self, user: str, peer: str) -> bool:
         """Return whether a login may be tried. It counts as failed until `forget`, so parallel attempts count too."""
         now = time.monotonic()
-        recent = self._failures = [each for each in self._failures if now - each[0] < LOGIN_WINDOW]
-        of_user, of_peer = sum(name == user for _, name, _ in recent), sum(source == peer for *_, source in recent)
+        self._failures = [failure for failure in self._failures if now - failure.time < LOGIN_WINDOW]
+
+        of_user = sum(failure.user == user for failure in self._failures)
+        of_peer = sum(failure.peer == peer for failure in self._failures)
         if of_user >= _FAILURES_PER_USER or of_peer >= _FAILURES_PER_PEER:
             return False
-        recent.append((now, user, peer))
+
+        self._failures.append(_Failure(time=now, user=user, peer=peer))
         return True
 
     def forget(self, user: str, peer: str) -> None:
         """Discount the attempts of a user at one address."""
-        self._failures = [each for each in self._failures if each[1:] != (user, peer)]
+        self._failures = [failure for failure in self._failures if (failure.user, failure.peer) != (user, peer)]
 
 
 def normalize_url(url: str) -> str:
@@ -90,27 +99,44 @@ def normalize_url(url: str) -> str:
     """
     if (match := _PUBLIC_URL.fullmatch(url)) is None:
         raise UsageError("the public URL must look like https://ops.example.com:8443/coord")
-    scheme, host, port = match[1].lower(), match[2].lower(), match[3]
-    is_default = port in (None, "443" if scheme == "https" else "80")
-    return f"{scheme}://{host}{'' if is_default else f':{port}'}{match[4]}"
+
+    scheme, host, port, path = match.groups()
+    scheme = scheme.lower()
+    host = host.lower()
+
+    default_port = "443" if scheme == "https" else "80"
+    if port in (None, default_port):
+        return f"{scheme}://{host}{path}"
+    return f"{scheme}://{host}:{port}{path}"
 
 
 def split_host(host: str) -> tuple[str, str]:
     """Split a Host header into its name and its port, which may be empty."""
     name, _, port = host.lower().rpartition(":")
-    return (name, port) if port.isascii() and port.isdigit() else (host.lower(), "")
+    if port.isascii() and port.isdigit():
+        return name, port
+    return host.lower(), ""
 
 
 def refusal(method: str, headers: Headers, allowed_hosts: Collection[str], public_url: str | None) -> str | None:
     """Return the reason to reject a request regardless of its session, or None. Forwarded headers are never used."""
-    host, public = headers.get("host", "").lower(), urlsplit(public_url or "")
+    host = headers.get("host", "").lower()
+    public = urlsplit(public_url or "")
     advice = "set the URL that browsers use with `coord ui --public-url` or Console(public_url=...)."
+
+    # With DNS rebinding, an attacker's page reaches the console under the attacker's host name.
     name, _ = split_host(host)
-    if not name or name not in (*allowed_hosts, split_host(public.netloc)[0]):  # DNS rebinding
+    public_name, _ = split_host(public.netloc)
+    if not name or name not in (*allowed_hosts, public_name):
         return f"This host name is not allowed. Let any proxy forward the Host header, and {advice}"
-    origins = [f"{public.scheme}://{public.netloc}"] if public_url else [f"http://{host}", f"https://{host}"]
+
+    if public_url:
+        origins = [f"{public.scheme}://{public.netloc}"]
+    else:
+        origins = [f"http://{host}", f"https://{host}"]
     if headers.get("origin", origins[0]).lower() not in origins:
         return f"Cross-origin requests are not allowed. If the console is behind a proxy, {advice}"
+
     # Another port of the same host counts as "same-site". Following a link is harmless, since GET changes nothing.
     follows_link = method == "GET" and headers.get("sec-fetch-dest") == "document"
     if headers.get("sec-fetch-site", "none") not in ("same-origin", "none") and not follows_link:

@@ -28,22 +28,35 @@ class ConsoleServer:
     """
 
     def __init__(self, console: Console, listener: socket.socket, *, private: bool) -> None:
-        self._console, self._listener, self._private = console, listener, private
+        self._console = console
+        self._listener = listener
+        self._private = private
+
         host, port = listener.getsockname()[:2]
-        root = console.public_url or (f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}")
-        root += f"/{secrets.token_hex(16)}" * private
+        if ":" in host:
+            host = f"[{host}]"
+        root = console.public_url or f"http://{host}:{port}"
+
+        if private:
+            root += f"/{secrets.token_hex(16)}"
+            self.url = f"{root}/?token={console.token}"
+        else:
+            self.url = f"{root}/"
         self._path = urlsplit(root).path
-        self.url = f"{root}/" + f"?token={console.token}" * private
 
     def run(self) -> None:
         """Serve until interrupted."""
-        text = "Open the link that `coord ui` printed." + " It changes with every start." * self._private
+        not_found = "Open the link that `coord ui` printed."
+        if self._private:
+            not_found += " It changes with every start."
+
         app = Starlette(
             routes=[Mount(self._path, self._console)],
-            exception_handlers={404: lambda *_: PlainTextResponse(text, 404)},
+            exception_handlers={404: lambda *_: PlainTextResponse(not_found, 404)},
             lifespan=self._lifespan,
         )
         server = uvicorn.Server(uvicorn.Config(app, log_level="warning", proxy_headers=False, ws="none"))
+
         # uvicorn raises the signal again after its shutdown, and the default handler would skip the caller's cleanup.
         signal.signal(signal.SIGTERM, server.handle_exit)
         server.run([self._listener])

@@ -37,8 +37,12 @@ class Period:
     @property
     def revisions(self) -> tuple[int, int]:
         """Its first and last revision. Nothing is known about the revisions in a gap."""
-        end = self.start if self.end and self.end.action == "gap" else self.end
-        return self.start.revision, _NOW if end is None else end.revision
+        first = self.start.revision
+        if self.end is None:
+            return first, _NOW
+        if self.end.action == "gap":
+            return first, first
+        return first, self.end.revision
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,73 +68,114 @@ def lay_out(tenures: Sequence[Tenure], since: float | None, until: float | None)
     periods = [period for tenure in tenures[:MAX_TENURES] for period in _periods(tenure)]
     if not periods:
         return None
+
     # The lock would seem free where tenures are left out, so the axis begins after them.
     omitted = tenures[MAX_TENURES].ended if len(tenures) > MAX_TENURES else None
+
+    # Give each revision a place on the axis: its time, or its rank if the times cannot be used.
     events = [omitted, *(event for period in periods for event in (period.start, period.end))]
-    known = {event.revision: event.server_time for event in events if event}
-    revisions = sorted({*known, *(period.revisions[1] for period in periods)})
-    times = _times(revisions, known)
+    server_times = {event.revision: event.server_time for event in events if event}
+    last_revisions = [period.revisions[-1] for period in periods]
+    revisions = sorted({*server_times, *last_revisions})
+    times = _times(revisions, server_times)
     places = dict(zip(revisions, times or range(len(revisions)), strict=True))
-    start, end = places[omitted.revision if omitted else revisions[0]], places[revisions[-1]]
-    if times and (until or math.inf) - (since or 0) >= _MIN_SPAN:  # for a single moment, they are drawn in full
-        start, end = max(start, since or start), min(end, until or end)
-    start = min(start, end - (_MIN_SPAN if times else 1))
+
+    # Choose the part of the axis to show.
+    first_revision = omitted.revision if omitted else revisions[0]
+    start = places[first_revision]
+    end = places[revisions[-1]]
+    requested_span = (until or math.inf) - (since or 0)
+    if times and requested_span >= _MIN_SPAN:  # for a single moment, the tenures are drawn in full
+        start = max(start, since or start)
+        end = min(end, until or end)
+    min_span = _MIN_SPAN if times else 1
+    start = min(start, end - min_span)
+
     positions = {revision: _position(place, start, end) for revision, place in places.items()}
-    return Timeline(
-        _lanes(periods, positions), _ticks(start, end) if times else _revision_ticks(positions), bool(times)
-    )
+    lanes = _lanes(periods, positions)
+    ticks = _ticks(start, end) if times else _revision_ticks(positions)
+    return Timeline(lanes=lanes, ticks=ticks, over_time=bool(times))
 
 
 def _periods(tenure: Tenure) -> Iterator[Period]:
+    """Yield the time that a tenure spent waiting, if any, and then the time that it spent holding, if any."""
     if tenure.acquired is None or tenure.acquired.revision != tenure.requested.revision:
-        yield Period(tenure.who, "waiting", tenure.requested, tenure.acquired or tenure.ended)
-    if tenure.acquired is not None:
-        lost = tenure.ended is not None and tenure.ended.action in ("lease_ended", "broken")
-        yield Period(tenure.who, "lost" if lost else "holding", tenure.acquired, tenure.ended)
+        yield Period(tenure.who, "waiting", start=tenure.requested, end=tenure.acquired or tenure.ended)
+    if tenure.acquired is None:
+        return
+
+    if tenure.ended is not None and tenure.ended.action in ("lease_ended", "broken"):
+        yield Period(tenure.who, "lost", start=tenure.acquired, end=tenure.ended)
+    else:
+        yield Period(tenure.who, "holding", start=tenure.acquired, end=tenure.ended)
 
 
 def _times(revisions: Sequence[int], known: Mapping[int, float | None]) -> list[float]:
     """Return a growing time for each revision, or nothing if a time is missing or they run backwards."""
-    times = [at for revision in revisions if (at := known.get(revision)) is not None]
+    times = [stamp for revision in revisions if (stamp := known.get(revision)) is not None]
     if len(times) < len(known) or times != sorted(times):
         return []
     if revisions[-1] == _NOW:
         times.append(max(time.time(), times[-1]))  # the console's clock may be behind the server's
-    shared = [(at, len(list(group))) for at, group in groupby(times)]
-    return [
-        at + min(_STAMP_SECONDS, following - at) * number / count
-        for (at, count), (following, _) in pairwise([*shared, (math.inf, 0)])
-        for number in range(count)
-    ]
+
+    # Spread out the revisions that share a time, but not as far as the following time.
+    shared = [(stamp, len(list(group))) for stamp, group in groupby(times)]
+    spread: list[float] = []
+    for (stamp, count), (following, _) in pairwise([*shared, (math.inf, 0)]):
+        room = min(_STAMP_SECONDS, following - stamp)
+        spread += [stamp + room * number / count for number in range(count)]
+    return spread
 
 
 def _position(place: float, start: float, end: float) -> float:
+    """Convert a place on the axis to a percentage. This leaves room for a bar that begins at the very end."""
     return round((100 - _MIN_WIDTH) * (place - start) / (end - start), 2)
 
 
 def _lanes(periods: Sequence[Period], positions: Mapping[int, float]) -> dict[str, list[Bar]]:
-    acquisitions = sorted(each.start.revision for each in periods if each.role != "waiting")
+    """Return the visible bars of each process, those of waiting first."""
+    acquisitions = sorted(period.start.revision for period in periods if period.role != "waiting")
     lanes: dict[str, list[Bar]] = {}
-    for period in sorted(periods, key=lambda each: (each.who, each.role != "waiting")):
+    for period in sorted(periods, key=lambda period: (period.who, period.role != "waiting")):
         first, last = period.revisions
-        left, right = max(positions[first], 0), min(positions[last], 100)
-        if left <= right:
-            # A short bar is widened so that it can be seen, but not into that of the next holder.
-            limit = next((positions[each] for each in acquisitions if each > first), 100)
-            right = max(right, min(left + _MIN_WIDTH, limit))
-            lanes.setdefault(period.who, []).append(Bar(period, left, round(right - left, 2)))
+        left = max(positions[first], 0)
+        right = min(positions[last], 100)
+        if left > right:  # outside the visible part
+            continue
+
+        # A short bar is widened so that it can be seen, but not into that of the next holder.
+        limit = next((positions[revision] for revision in acquisitions if revision > first), 100)
+        right = max(right, min(left + _MIN_WIDTH, limit))
+        lanes.setdefault(period.who, []).append(Bar(period, x=left, width=round(right - left, 2)))
     return lanes
 
 
 def _revision_ticks(positions: Mapping[int, float]) -> list[tuple[float, str]]:
-    ticks = [(x, "now" if revision == _NOW else str(revision)) for revision, x in positions.items() if x >= 0]
-    return ticks[:: math.ceil(len(ticks) / _MAX_TICKS)]
+    """Label the axis with a selection of the visible revisions."""
+    ticks = []
+    for revision, x in positions.items():
+        if x >= 0:
+            label = "now" if revision == _NOW else str(revision)
+            ticks.append((x, label))
+
+    stride = math.ceil(len(ticks) / _MAX_TICKS)
+    return ticks[::stride]
 
 
 def _ticks(start: float, end: float) -> list[tuple[float, str]]:
-    least = (end - start) / _MAX_TICKS
-    step = next((step for step in _STEPS if step >= least), _DAY * math.ceil(least / _DAY))
-    pattern = "%H:%M:%S" if step < 60 else "%H:%M" if end - start < _DAY else "%m-%d %H:%M"
-    offset = time.localtime(end).tm_gmtoff  # ticks are at round local times
-    times = range(math.ceil((start + offset) / step) * step - offset, math.floor(end) + 1, step)
-    return [(_position(at, start, end), time.strftime(pattern, time.localtime(at))) for at in times]
+    """Label the axis with round local times."""
+    min_step = (end - start) / _MAX_TICKS
+    whole_days = _DAY * math.ceil(min_step / _DAY)
+    step = next((step for step in _STEPS if step >= min_step), whole_days)
+
+    if step < 60:
+        pattern = "%H:%M:%S"
+    elif end - start < _DAY:
+        pattern = "%H:%M"
+    else:
+        pattern = "%m-%d %H:%M"
+
+    utc_offset = time.localtime(end).tm_gmtoff
+    first_tick = math.ceil((start + utc_offset) / step) * step - utc_offset
+    ticks = range(first_tick, math.floor(end) + 1, step)
+    return [(_position(tick, start, end), time.strftime(pattern, time.localtime(tick))) for tick in ticks]

@@ -22,17 +22,31 @@ def parse_time(text: str) -> float | None:
     Raises:
         UsageError: If it is neither.
     """
-    if not (text := text.strip()):
+    text = text.strip()
+    if not text:
         return None
+
     with suppress(ValueError, OverflowError, OSError):
         if ago := re.fullmatch(r"(\d{1,4}) ?(s|m|h|d)", text):
-            return time.time() - int(ago[1]) * _SECONDS[ago[2]]
+            count, unit = ago.groups()
+            return time.time() - int(count) * _SECONDS[unit]
         if re.match(r"\d\d?:", text):
-            today = datetime.fromisoformat(f"{date.today()} {'0' * (text[1] == ':')}{text}")
-            return (today if today.timestamp() <= time.time() else today - timedelta(days=1)).timestamp()
+            return _most_recent(text)
         if (timestamp := datetime.fromisoformat(text).timestamp()) > 0:
             return timestamp
+
     raise UsageError(f"{clip(text, 40)!r} is not a time such as 03:12 or 2026-01-31 03:12, or a duration such as 10m")
+
+
+def _most_recent(time_of_day: str) -> float:
+    """Return the Unix time of a time of day: today's, or yesterday's if today's is still to come."""
+    if time_of_day[1] == ":":
+        time_of_day = "0" + time_of_day  # the ISO format needs two digits for the hour
+
+    moment = datetime.fromisoformat(f"{date.today()} {time_of_day}")
+    if moment.timestamp() > time.time():
+        moment -= timedelta(days=1)
+    return moment.timestamp()
 
 
 def zone() -> str:
@@ -42,8 +56,13 @@ def zone() -> str:
 
 def elapsed(start: HistoryEvent, end: HistoryEvent | None) -> str:
     """Say how much time passed between two events, or until now. Return "" if the server's times do not show it."""
-    first, last = start.server_time, time.time() if end is None else end.server_time
+    first = start.server_time
+    last = time.time() if end is None else end.server_time
     if first is None or last is None or last < first:
         return ""
-    length = f"{last - first:.1f} s" if last - first < 60 else duration(last - first)
-    return f"at least {length}" if start.action in ("holding", "waiting") else length
+
+    seconds = last - first
+    length = f"{seconds:.1f} s" if seconds < 60 else duration(seconds)
+    if start.action in ("holding", "waiting"):  # it began before the history does
+        return f"at least {length}"
+    return length

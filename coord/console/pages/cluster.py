@@ -12,27 +12,27 @@ from coord import aio
 from coord.console.feed import SERVICES
 from coord.console.formatting import who
 from coord.console.masking import clip
-from coord.console.page import PageRequest
+from coord.console.page import PageRequest, Paginated
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied
 from coord.types import ClusterMember, LeaseInfo, ServerStatus
 
 _LEASES_PER_PAGE: Final = 20
+_INSPECTED_KEYS: Final = 100
 
 
 async def cluster(page: PageRequest) -> dict[str, Any]:
     """Show the members and one page of leases."""
-    client, account = page.client, page.account
+    client = page.client
+    account = page.account
     members, ids = await asyncio.gather(
         account.cache.get("members", lambda: _members(client), account.ticks),
         account.cache.get("leases", lambda: _lease_ids(client), account.ticks),
     )
+
     leases = None
     if ids is not None:
-        shown = page.paginate([each for each in ids if page.matches(f"{each:x}")], size=_LEASES_PER_PAGE)
-        found = await asyncio.gather(*(_lease(client, each) for each in shown.items))
-        owners = {each.lease: each for lock in account.feed.locks.graph.locks for each in lock.contenders}
-        rows = [(each, who(owners[each.id]) if each.id in owners else _service(each)) for each in found if each.exists]
-        leases = replace(shown, items=rows)  # type: ignore[arg-type]  # the same page, with other items
+        leases = await _page_of_leases(page, ids)
+
     return {
         "status": account.status,
         "members": None if members is None else page.paginate(members, "members"),
@@ -43,18 +43,39 @@ async def cluster(page: PageRequest) -> dict[str, Any]:
     }
 
 
+async def _page_of_leases(page: PageRequest, ids: Sequence[int]) -> Paginated[Any]:
+    """Read the leases of the requested page. Each row is a lease and a description of its owner."""
+    matching = [lease_id for lease_id in ids if page.matches(f"{lease_id:x}")]
+    shown: Paginated[Any] = page.paginate(matching, size=_LEASES_PER_PAGE)
+    leases = await asyncio.gather(*(_lease(page.client, lease_id) for lease_id in shown.items))
+
+    locks = page.account.feed.locks.graph.locks
+    contenders = {contender.lease: contender for lock in locks for contender in lock.contenders}
+    rows = []
+    for lease in leases:
+        if not lease.exists:
+            continue
+        owner = who(contenders[lease.id]) if lease.id in contenders else _service(lease)
+        rows.append((lease, owner))
+    return replace(shown, items=rows)
+
+
 async def outage(client: aio.Client) -> dict[str, Any]:
     """Show which servers respond, using only requests that need no quorum."""
     try:
         members = await _members(client)
     except CoordError:  # no server responds, or the list needs a login
         results = await _statuses(client, client.endpoints)
-        responds = [isinstance(each, ServerStatus | PermissionDenied | AuthenticationFailed) for each in results]
-        servers = [(endpoint, (), each) for endpoint, each in zip(client.endpoints, responds, strict=True)]
-        return {"servers": servers, "responding": sum(responds), "quorum": 0}
+        responses = (ServerStatus, PermissionDenied, AuthenticationFailed)  # a refusal is a response too
+        responding = [isinstance(result, responses) for result in results]
+        servers = [(endpoint, (), responds) for endpoint, responds in zip(client.endpoints, responding, strict=True)]
+        return {"servers": servers, "responding": sum(responding), "quorum": 0}
+
     voters = [status for member, status in members if not member.learner]
     return {
-        "servers": [(each.name or f"{each.id:x}", each.client_urls, status is not None) for each, status in members],
+        "servers": [
+            (member.name or f"{member.id:x}", member.client_urls, status is not None) for member, status in members
+        ],
         "responding": sum(status is not None for status in voters),
         "voters": len(voters),
         "quorum": len(voters) // 2 + 1,
@@ -62,10 +83,13 @@ async def outage(client: aio.Client) -> dict[str, Any]:
 
 
 async def _members(client: aio.Client) -> list[tuple[ClusterMember, ServerStatus | None]]:
+    """Return the members sorted by name, each with its status, or with None if that cannot be read."""
     members = sorted(await client.members(serializable=True, timeout=2), key=lambda member: member.name)
+
     # The advertised URLs may not be reachable from here, so the client's own endpoints are asked too.
-    results = await _statuses(client, [*client.endpoints, *(url for each in members for url in each.client_urls)])
-    statuses = {each.header.member_id: each for each in results if isinstance(each, ServerStatus)}
+    advertised = [url for member in members for url in member.client_urls]
+    results = await _statuses(client, [*client.endpoints, *advertised])
+    statuses = {result.header.member_id: result for result in results if isinstance(result, ServerStatus)}
     return [(member, statuses.get(member.id)) for member in members]
 
 
@@ -97,18 +121,26 @@ async def _lease(client: aio.Client, lease: int) -> LeaseInfo:
     try:
         return await client.lease.time_to_live(lease, keys=True)
     except PermissionDenied:
-        return LeaseInfo(lease, remaining=-1)
+        return LeaseInfo(lease, remaining=-1)  # like an expired lease, it is not shown
 
 
 def _service(lease: LeaseInfo) -> str:
     """Name the service or the recipe that a lease's keys belong to."""
-    for key in lease.keys[:100]:
+    keys = lease.keys[:_INSPECTED_KEYS]
+    for key in keys:
         if key.startswith(SERVICES):
-            return f"{'Drain' if b'/!' in key else 'Instance'} of {unquote(clip(key.split(b'/')[2]))}"
-    for key in lease.keys[:100]:
+            role = "Drain" if b"/!" in key else "Instance"
+            return f"{role} of {_name_in(key)}"
+
+    for key in keys:
         if key.startswith((b"coord/queues/", b"coord/every/")):
-            return f"Worker of {unquote(clip(key.split(b'/')[2]))}"
+            return f"Worker of {_name_in(key)}"
     return ""
+
+
+def _name_in(key: bytes) -> str:
+    """Return NAME from a key of the form ``coord/RECIPE/NAME/...``."""
+    return unquote(clip(key.split(b"/")[2]))
 
 
 VIEWS = {"cluster": cluster}

@@ -18,26 +18,40 @@ from coord.types import StoredConfig
 
 _MAX_FIELDS: Final = 10_000
 _MAX_DIFF: Final = 20
+_MAX_REVIEWED_VALUE: Final = 5000  # characters that the dialog shows before a value is saved
 
 
 async def configs(page: PageRequest) -> dict[str, Any]:
     """List the configurations that have a history."""
     inventory = await page.account.inventory()
-    return {"names": inventory and page.paginate([name for name in inventory.configs if page.matches(name)])}
+    if inventory is None:
+        return {"names": None}
+    return {"names": page.paginate([name for name in inventory.configs if page.matches(name)])}
 
 
 async def config(page: PageRequest) -> dict[str, Any]:
     """Show the fields and the history of one configuration."""
     stored = await _stored(page)
     history = await page.client.config(page.text("name")).history()
-    entries = page.paginate(list(zip(history, (None, *history), strict=False))[::-1], "history", 10)
+
+    # Each entry is paired with the one before it, and the newest comes first.
+    pairs = list(zip(history, (None, *history), strict=False))
+    entries = page.paginate(pairs[::-1], "history", size=10)
+    fields = page.paginate(sorted((name, text) for name, text in stored.texts.items() if page.matches(name)))
+    processes = await _processes(page)
+
+    diffs = []
+    for entry, previous in entries.items:
+        before = previous.texts if previous else {}
+        diffs.append(_diff(page, before, entry.texts))
+
     return {
         "stored": stored,
         "key_of": partial(_key, page),
-        "fields": page.paginate(sorted(item for item in stored.texts.items() if page.matches(item[0]))),
+        "fields": fields,
         "history": entries,
-        **await _processes(page),
-        "diffs": [_diff(page, before.texts if before else {}, entry.texts) for entry, before in entries.items],
+        **processes,
+        "diffs": diffs,
     }
 
 
@@ -47,16 +61,20 @@ async def _processes(page: PageRequest) -> dict[str, Any]:
         status = await page.client.config(page.text("name")).status()
     except PermissionDenied:
         return {"status": None}
-    processes = sorted(status.processes, key=lambda each: each.state(status.revision), reverse=True)
-    states = Counter(each.state(status.revision) for each in processes)
-    return {"status": status, "processes": page.paginate(processes, "processes", 10), "states": states}
+
+    # In reverse alphabetical order, the states are "rejected", "pending" and "applied".
+    processes = sorted(status.processes, key=lambda process: process.state(status.revision), reverse=True)
+    states = Counter(process.state(status.revision) for process in processes)
+    return {"status": status, "processes": page.paginate(processes, "processes", size=10), "states": states}
 
 
 async def _stored(page: PageRequest) -> StoredConfig:
-    found = page.client.config(page.text("name"))
-    if (await page.client.range(found.prefix, prefix=True, count_only=True)).count > _MAX_FIELDS:
-        raise UsageError(f"{clip(found.prefix)} has more than {_MAX_FIELDS:,} keys; browse it under Keys instead")
-    return await found.stored()
+    """Read the stored fields, unless the prefix has too many keys for a page."""
+    config = page.client.config(page.text("name"))
+    counted = await page.client.range(config.prefix, prefix=True, count_only=True)
+    if counted.count > _MAX_FIELDS:
+        raise UsageError(f"{clip(config.prefix)} has more than {_MAX_FIELDS:,} keys; browse it under Keys instead")
+    return await config.stored()
 
 
 def _key(page: PageRequest, field: str) -> bytes:
@@ -66,61 +84,97 @@ def _key(page: PageRequest, field: str) -> bytes:
 def _diff(
     page: PageRequest, before: Mapping[str, str], after: Mapping[str, str], limit: int = 200
 ) -> list[tuple[str, str | None, str | None]]:
+    """Return the name, old value and new value of the first changed fields, and a row that counts the others."""
     changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
-    shown = [
-        (name, *page.values.change(_key(page, name), before.get(name), after.get(name), limit))
-        for name in changed[:_MAX_DIFF]
-    ]
-    return [*shown, (f"and {len(changed) - _MAX_DIFF:,} more", None, None)] if changed[_MAX_DIFF:] else shown
+
+    rows = []
+    for name in changed[:_MAX_DIFF]:
+        old, new = page.values.change(_key(page, name), before.get(name), after.get(name), limit)
+        rows.append((name, old, new))
+    if len(changed) > _MAX_DIFF:
+        rows.append((f"and {len(changed) - _MAX_DIFF:,} more", None, None))
+    return rows
 
 
 async def _edit(page: PageRequest) -> Prompt:
-    stored, name = await _stored(page), page.text("field")
-    value = stored.texts.get(name, "")
-    if not page.values.shows(_key(page, name), value):
-        value, hint = "", "The current value is hidden. Enter a new one."
-    elif to_bytes(value).decode("utf-8", "replace") != value or "\0" in value:
-        value, hint = "", "The current value is not text. Enter a new one."
+    """Ask for the new value of a field, and for its name if it is a new field."""
+    stored = await _stored(page)
+    name = page.text("field")
+    current = stored.texts.get(name, "")
+
+    if not page.values.shows(_key(page, name), current):
+        value = ""
+        hint = "The current value is hidden. Enter a new one."
+    elif to_bytes(current).decode("utf-8", "replace") != current or "\0" in current:
+        value = ""
+        hint = "The current value is not text. Enter a new one."
     else:
+        value = current
         hint = "Plain text for strings, JSON for other types."
-    withheld = value != stored.texts.get(name, "")  # submitting the empty field would erase the value
-    fields = [Field("value", "Value", value, hint, required=withheld, multiline=True)]
+
+    withheld = value != current  # submitting the empty field would erase the value
+    fields = [Field("value", "Value", value=value, hint=hint, required=withheld, multiline=True)]
+    if name:
+        title = f"Edit {clip(name)}"
+    else:
+        title = "Add a field"
+        fields.insert(0, Field("field", "Field", hint="A path, such as db/host.", required=True))
+
     return Prompt(
-        f"Edit {clip(name)}" if name else "Add a field",
-        "Review change",
-        fields=fields if name else [Field("field", "Field", hint="A path, such as db/host.", required=True), *fields],
+        title=title,
+        button="Review change",
+        fields=fields,
         state={"revision": stored.revision, "edited": 1},
         next="save-field",
     )
 
 
 async def _confirm_save(page: PageRequest) -> Prompt:
-    stored, prefix, name, value = await _stored(page), page.text("name"), page.text("field"), page.params.get("value")
+    """Show the change of one field for review. Without the parameter `value`, the field is deleted."""
+    stored = await _stored(page)
+    prefix = page.text("name")
+    name = page.text("field")
+    before = stored.texts.get(name)
+
+    value = page.params.get("value")
     if value is not None and "edited" in page.params:
-        value = restore_line_endings(value, stored.texts.get(name, ""))
-    if stored.texts.get(name) == value:
+        value = restore_line_endings(value, before or "")
+    if value == before:
         raise UsageError("the field already has this value")
-    key, before = _key(page, name), stored.texts.get(name)
-    if before is None or page.values.shows(key, before):  # the new value is the viewer's own input
-        old, new = replace(page.values, shown=True).change(key, before, value, 5000)
+
+    # The new value is the viewer's own input, so it is shown even while "Show values" is off.
+    key = _key(page, name)
+    shown_values = replace(page.values, shown=True)
+    if before is None or page.values.shows(key, before):
+        old, new = shown_values.change(key, before, value, _MAX_REVIEWED_VALUE)
     else:
-        old, new = MASK, replace(page.values, shown=True).change(key, None, value, 5000)[1]
+        old = MASK
+        _, new = shown_values.change(key, None, value, _MAX_REVIEWED_VALUE)
+
+    text = "Running programs pick this up immediately."
     below = sorted(path for path in stored.texts if path.startswith(name + "/"))
-    command: Command | None = None  # the command line cannot set a field whose name contains "="
-    if value is None:
-        command = Command("config set", [prefix], [f"--unset={name}"])
-    elif "=" not in name and new != MASK:
-        command = Command("config set", [prefix, f"{name}={value}"])
+    if below:
+        text += " The fields below it are replaced:"
+
     return Prompt(
-        f"Change {clip(prefix)}?",
-        "Save",
-        text="Running programs pick this up immediately." + " The fields below it are replaced:" * bool(below),
+        title=f"Change {clip(prefix)}?",
+        button="Save",
+        text=text,
         items=[clip(path) for path in below[:_MAX_DIFF]],
         warning=await _check(page, {name: value}),
         diff=[(name, old, new)],
-        command=command,
+        command=_set_command(prefix, name, value, masked=new == MASK),
         state={"revision": page.number("revision") or stored.revision, "value": value},
     )
+
+
+def _set_command(prefix: str, name: str, value: str | None, *, masked: bool) -> Command | None:
+    """Return the command that sets or deletes a field, or None if it cannot be shown."""
+    if value is None:
+        return Command("config set", [prefix], [f"--unset={name}"])
+    if masked or "=" in name:  # the command line cannot set a field whose name contains "="
+        return None
+    return Command("config set", [prefix, f"{name}={value}"])
 
 
 async def _check(page: PageRequest, texts: Mapping[str, str | None]) -> str:
@@ -129,12 +183,15 @@ async def _check(page: PageRequest, texts: Mapping[str, str | None]) -> str:
         warnings = await page.client.config(page.text("name")).check(texts)
     except ConfigInvalid as error:
         raise ConfigInvalid(f"{clip(error, 1000)}. To write it anyway, use the coord command with --force.") from error
-    return f"Warning: {clip('; '.join(warnings), 1000)}." if warnings else ""
+
+    if not warnings:
+        return ""
+    return f"Warning: {clip('; '.join(warnings), 1000)}."
 
 
 async def _check_rollback(page: PageRequest) -> str:
     differences = await page.client.config(page.text("name")).diff(page.number("to"))
-    return await _check(page, {each.field: each.before for each in differences})
+    return await _check(page, {difference.field: difference.before for difference in differences})
 
 
 async def _save(page: PageRequest) -> str:
@@ -143,12 +200,15 @@ async def _save(page: PageRequest) -> str:
 
 
 async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:
-    found = page.client.config(page.text("name"), author=_author(page))
+    """Write fields, unless the configuration has changed since the dialog was opened. Return the new revision."""
+    config = page.client.config(page.text("name"), author=_author(page))
     await _check(page, texts)
+
     try:
-        return (await found.update_stored(texts, if_revision=page.number("revision"))).revision
+        change = await config.update_stored(texts, if_revision=page.number("revision"))
     except ConfigConflict as error:
         raise _conflict(error.fields) from error
+    return change.revision
 
 
 def _author(page: PageRequest) -> str:
@@ -161,27 +221,31 @@ def _conflict(fields: Sequence[str]) -> ConfigConflict:
 
 
 async def _confirm_rollback(page: PageRequest) -> Prompt:
-    stored, target = await _stored(page), page.number("to")
+    stored = await _stored(page)
+    target = page.number("to")
+
     history = await page.client.config(page.text("name")).history()
     entry = next((entry for entry in history if entry.revision == target), None)
     if entry is None:
         raise RevisionNotFound(f"revision {target} is no longer in the history")
+
     return Prompt(
-        f"Roll back to revision {target}?",
-        "Roll back",
+        title=f"Roll back to revision {target}?",
+        button="Roll back",
         text="The rollback is recorded as a new change, so it can be undone.",
         warning=await _check_rollback(page),
-        diff=_diff(page, stored.texts, entry.texts, 1000),
+        diff=_diff(page, stored.texts, entry.texts, limit=1000),
         command=Command("config rollback", [page.text("name"), str(target)]),
         state={"revision": stored.revision},
     )
 
 
 async def _rollback(page: PageRequest) -> str:
-    found = page.client.config(page.text("name"), author=_author(page))
+    config = page.client.config(page.text("name"), author=_author(page))
     await _check_rollback(page)
+
     try:
-        await found.rollback(page.number("to"), if_revision=page.number("revision"))
+        await config.rollback(page.number("to"), if_revision=page.number("revision"))
     except ConfigConflict as error:
         raise _conflict(error.fields) from error
     return f"Rolled {clip(page.text('name'))} back to revision {page.number('to')}"

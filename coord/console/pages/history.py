@@ -18,6 +18,7 @@ _PAGES: Final = dict.fromkeys((*_LOCKS, "election"), "lock") | {
 
 
 def _is_change(event: HistoryEvent) -> bool:
+    """Return whether an event is a deliberate change, such as a new configuration or an operator's action."""
     if event.kind == "config":
         return event.action != "applied"
     return event.kind == "operator" or event.action in ("drained", "undrained", "broken")
@@ -37,19 +38,25 @@ async def history(page: PageRequest) -> dict[str, Any]:
     """List the events, newest first."""
     _, belongs = _GROUPS.get(page.text("group"), _GROUPS[""])
 
-    def matching(found: EventHistory) -> list[HistoryEvent]:
-        events = found.select(text=page.text("q").strip()).events
-        return [each for each in reversed(events) if each.action == "gap" or belongs(each)]
+    def matching(whole: EventHistory) -> list[HistoryEvent]:
+        events = whole.select(text=page.text("q").strip()).events
+        return [event for event in reversed(events) if event.action == "gap" or belongs(event)]
 
     loaded = await past.load(page, page.text("name") or None, matching)
-    events, around = loaded.derived or [], page.number("around")
-    if around:
-        newer = sum(each.revision > around for each in events)
+    events = loaded.derived or []
+
+    # A link to one event begins the page just above it, unless the user has since moved to another offset.
+    if around := page.number("around"):
+        newer = sum(event.revision > around for event in events)
         page = replace(page, params={"offset": str(max(0, newer - _CONTEXT)), **page.params})
+
+    # `paginate` never begins after the start of the last page, but this list may begin at any event.
     offset = max(0, min(page.number("offset"), len(events) - 1))
+    shown = replace(page.paginate(events), items=events[offset : offset + PAGE_SIZE], offset=offset)
+
     return {
         "past": loaded,
-        "events": replace(page.paginate(events), items=events[offset : offset + PAGE_SIZE], offset=offset),
+        "events": shown,
         "groups": {name: label for name, (label, _) in _GROUPS.items()},
         "pages": _PAGES,
     }
@@ -58,21 +65,26 @@ async def history(page: PageRequest) -> dict[str, Any]:
 async def lock_history(page: PageRequest) -> dict[str, Any]:
     """Return the variables of a lock's timeline."""
 
-    def last_ended_first(found: EventHistory) -> list[Tenure]:
-        kinds = ("lock", "election") if page.text("kind") == "lock" else (page.text("kind"),)  # they share their keys
-        tenures = [each for each in reversed(found.tenures()) if "" in kinds or each.kind in kinds]
-        return sorted(tenures, key=lambda each: -each.ended.revision if each.ended else -math.inf)
+    def last_ended_first(whole: EventHistory) -> list[Tenure]:
+        kind = page.text("kind")
+        kinds = ("lock", "election") if kind == "lock" else (kind,)  # they share their keys
+        tenures = [tenure for tenure in reversed(whole.tenures()) if not kind or tenure.kind in kinds]
+        return sorted(tenures, key=_last_revision, reverse=True)
 
     loaded = await past.load(page, page.text("name"), last_ended_first)
     tenures = loaded.derived or []
-    listed = page.paginate(tenures, "tenures", 20)
+    listed = page.paginate(tenures, "tenures", size=20)
     return {
         "past": loaded,
         "tenures": listed,
         "timeline": timeline.lay_out(tenures, loaded.since, loaded.until),
         "drawn": timeline.MAX_TENURES,
-        "is_election": any(each.kind == "election" for each in listed.items),
+        "is_election": any(tenure.kind == "election" for tenure in listed.items),
     }
+
+
+def _last_revision(tenure: Tenure) -> float:
+    return tenure.ended.revision if tenure.ended else math.inf
 
 
 VIEWS = {"history": history}

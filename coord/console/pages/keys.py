@@ -15,6 +15,7 @@ from coord.errors import Compacted, PermissionDenied
 _BATCH: Final = 200
 _TIME_BUDGET: Final = 0.4
 _VERSIONS: Final = 10
+_CRUMBS: Final = 8
 
 
 @dataclass(slots=True)
@@ -32,65 +33,95 @@ class Listing:
 
 async def keys(page: PageRequest) -> dict[str, Any]:
     """Show a folder, and the selected key with its earlier revisions."""
-    key, feed = page.raw("key"), page.account.feed
-    prefix = page.raw("prefix") if "prefix" in page.params else key[: key.rfind(b"/") + 1]
+    key = page.raw("key")
+    feed = page.account.feed
+    if "prefix" in page.params:
+        prefix = page.raw("prefix")
+    else:
+        prefix = key[: key.rfind(b"/") + 1]  # the folder of the key
     start = max(prefix, page.raw("from"))
+
     try:
         listing = await page.account.cache.get(
             ("keys", prefix, start), lambda: _list(page.client, prefix, start), feed.revision
         )
     except PermissionDenied:
+        # Show where the user's readable ranges begin instead.
         listing = Listing({first: 0 for first, _ in feed.ranges if feed.restricted and first.startswith(prefix)})
+
     parts = [part + b"/" for part in prefix.split(b"/")[:-1]]
-    return {
-        "prefix": prefix,
-        "crumbs": list(zip(parts, accumulate(parts), strict=True))[-8:],
-        "listing": listing,
-        "key": key,
-        "versions": await _versions(page.client, key, page.number("at")) if key else [],
-    }
+    crumbs = list(zip(parts, accumulate(parts), strict=True))  # the name and the prefix of each enclosing folder
+
+    versions = []
+    if key:
+        versions = await _versions(page.client, key, page.number("at"))
+
+    return {"prefix": prefix, "crumbs": crumbs[-_CRUMBS:], "listing": listing, "key": key, "versions": versions}
 
 
 async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
     """List a folder. Large subfolders are skipped; their size is derived from the number of keys after them."""
-    listing, end, deadline = Listing(), _prefix_end(prefix), time.monotonic() + _TIME_BUDGET
-    revision, skipped, remaining = 0, b"", 0
+    entries: dict[bytes, int] = {}
+    end = _prefix_end(prefix)
+    deadline = time.monotonic() + _TIME_BUDGET
+    revision = 0
+    skipped = b""  # the subfolder in which the previous batch ended, if any
+    remaining = 0  # the number of keys after the previous batch
+
     while True:
-        found = await client.range(start or b"\0", range_end=end, limit=_BATCH, keys_only=True, revision=revision)
-        revision, name = revision or found.header.revision, b""
+        # All batches read one revision, so that their counts can be subtracted.
+        batch = await client.range(start or b"\0", range_end=end, limit=_BATCH, keys_only=True, revision=revision)
+        revision = revision or batch.header.revision
         if skipped:
-            listing.entries[skipped] += remaining - found.count
-        if listing.entries and found.items and time.monotonic() > deadline:
-            return Listing(listing.entries, start)
-        for item in found.items:
+            entries[skipped] += remaining - batch.count
+        if entries and batch.items and time.monotonic() > deadline:
+            return Listing(entries, next=start)
+
+        name = b""
+        for item in batch.items:
             head, slash, _ = item.key[len(prefix) :].partition(b"/")
             name = prefix + head + slash
-            if name not in listing.entries and len(listing.entries) == PAGE_SIZE:
-                return Listing(listing.entries, item.key)
-            listing.entries[name] = listing.entries.get(name, 0) + len(slash)
-        if not found.more:
-            return listing
-        skipped, remaining = name if listing.entries[name] else b"", found.count - len(found.items)
-        start = _prefix_end(name) if skipped else name + b"\0"
+            if name not in entries and len(entries) == PAGE_SIZE:
+                return Listing(entries, next=item.key)
+            entries.setdefault(name, 0)
+            if slash:
+                entries[name] += 1
+        if not batch.more:
+            return Listing(entries)
+
+        # Continue after the last entry. If that is a subfolder, skip the rest of its keys.
+        remaining = batch.count - len(batch.items)
+        if entries[name]:
+            skipped = name
+            start = _prefix_end(name)
+        else:
+            skipped = b""
+            start = name + b"\0"
 
 
 def _prefix_end(prefix: bytes) -> bytes:
+    """Return the first key after all keys with a prefix, or a zero byte if there is no upper bound."""
     stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
+    if not stem:
+        return b"\0"
+    return stem[:-1] + bytes([stem[-1] + 1])
 
 
 async def _versions(client: aio.Client, key: bytes, revision: int) -> list[KeyValue]:
     """Return a key as of `revision` and its earlier values, newest first, back to its creation or to compaction."""
-    found: list[KeyValue] = []
+    versions: list[KeyValue] = []
     try:
-        while len(found) < _VERSIONS and (item := await client.get(key, revision=revision)):
-            found.append(item)
+        while len(versions) < _VERSIONS:
+            item = await client.get(key, revision=revision)
+            if item is None:
+                break
+            versions.append(item)
             if item.version == 1:
                 break
             revision = item.mod_revision - 1
     except Compacted:
         pass
-    return found
+    return versions
 
 
 async def tail(page: PageRequest) -> dict[str, Any]:

@@ -18,60 +18,72 @@ async def locks(page: PageRequest) -> dict[str, Any]:
     index = page.account.feed.locks
     waits = [wait for cycle in index.cycles for wait in cycle]
     stuck = {wait.name for wait in waits}
-    found = [
+
+    matching = [
         lock
         for lock in index.graph.locks
-        if page.matches(lock.name, *map(who, lock.holders), *(each.owner.label for each in lock.holders))
+        if page.matches(lock.name, *map(who, lock.holders), *(holder.owner.label for holder in lock.holders))
     ]
-    found.sort(key=lambda lock: (lock.name not in stuck, lock.contenders[-1].holds))
+    # A lock has waiters unless its last contender holds it.
+    matching.sort(key=lambda lock: (lock.name not in stuck, lock.contenders[-1].holds))
+
     return {
-        "locks": page.paginate(found),
+        "locks": page.paginate(matching),
         "stuck": stuck,
         "processes": await page.account.processes(),
         "cycles": index.cycles,
         "complete": index.complete,
-        "diagram": wait_diagram(found, {wait.waiter.key for wait in waits}),
+        "diagram": wait_diagram(matching, {wait.waiter.key for wait in waits}),
     }
 
 
 async def lock(page: PageRequest) -> dict[str, Any]:
     """Show the queue of one lock, and its history."""
     index = page.account.feed.locks
-    name, kind = page.text("name"), page.text("kind")
-    found = next((each for each in index.graph.locks if each.name == name and kind in ("", each.kind)), None)
+    name = page.text("name")
+    kind = page.text("kind")
+    state = next((lock for lock in index.graph.locks if lock.name == name and kind in ("", lock.kind)), None)
+    contenders = state.contenders if state else ()
+
+    # The diagram also shows the other locks of each deadlock that this one is part of.
     cycles = [cycle for cycle in index.cycles if any(wait.name == name for wait in cycle)]
     related = {name} | {wait.name for cycle in cycles for wait in cycle}
     deadlocked = {wait.waiter.key for cycle in cycles for wait in cycle}
+
     return {
-        "lock": found,
-        "contenders": page.paginate(found.contenders if found else ()),
+        "lock": state,
+        "contenders": page.paginate(contenders),
         "cycles": cycles,
         "complete": index.complete,
-        "diagram": wait_diagram([each for each in index.graph.locks if each.name in related], deadlocked),
+        "diagram": wait_diagram([lock for lock in index.graph.locks if lock.name in related], deadlocked),
         "processes": await page.account.processes(),
         **await lock_history(page),
     }
 
 
 async def _confirm_revoke(page: PageRequest) -> Prompt:
-    lease = await page.client.lease.time_to_live(page.number("lease", 16), keys=True)
+    """Show everything that ends with a lease."""
+    lease = await page.client.lease.time_to_live(page.number("lease", base=16), keys=True)
     if not lease.exists:
         raise LeaseNotFound("the lease has already ended")
     if not page.account.feed.writable.to_keys(lease.keys):
         raise PermissionDenied("revoking a lease needs write permission on all of its keys")
-    roles = {
-        each.key: f"{'' if each.holds else 'its place in the queue of '}{state.kind} {clip(state.name)}"
-        for state in page.account.feed.locks.graph.locks
-        for each in state.contenders
-        if each.lease == lease.id
-    }
+
+    roles = _roles(page, lease.id)
     items = [roles.get(key) or f"key {clip(key)}" for key in sorted(lease.keys)[:PAGE_SIZE]]
     if len(lease.keys) > PAGE_SIZE:
         items.append(f"and {len(lease.keys) - PAGE_SIZE:,} more")
-    name = page.text("lock")
+
+    if name := page.text("lock"):
+        title = f"Break {clip(name)}?"
+        button = "Break lock"
+    else:
+        title = f"Revoke lease {lease.id:x}?"
+        button = "Revoke lease"
+
     return Prompt(
-        f"Break {clip(name)}?" if name else f"Revoke lease {lease.id:x}?",
-        "Break lock" if name else "Revoke lease",
+        title=title,
+        button=button,
         text=f"This revokes lease {lease.id:x}, which has {plural(len(lease.keys), 'key')}. Its owner loses:",
         items=items,
         warning=f"The holder keeps running until it notices, which can take {duration(lease.granted)}, or longer if it "
@@ -80,14 +92,32 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
     )
 
 
+def _roles(page: PageRequest, lease: int) -> dict[bytes, str]:
+    """Describe the keys with which a lease holds a lock or waits for one."""
+    roles = {}
+    for lock in page.account.feed.locks.graph.locks:
+        for contender in lock.contenders:
+            if contender.lease != lease:
+                continue
+            subject = f"{lock.kind} {clip(lock.name)}"
+            roles[contender.key] = subject if contender.holds else f"its place in the queue of {subject}"
+    return roles
+
+
 async def _revoke(page: PageRequest) -> str:
-    lease, key = page.number("lease", 16), page.raw("key")
+    lease = page.number("lease", base=16)
+    key = page.raw("key")
+
+    # The lease may outlive its lock, so check that it still has the holder's key that the user saw.
     if key:
         held = await page.client.get(key)
         if held is None or (held.create_revision, held.lease) != (page.number("fence"), lease):
             raise LeaseNotFound("the holder has already released the lock; nothing was revoked")
+
     await page.client.lease.revoke(lease, record=True)
-    return f"Revoked lease {lease:x}" + (f" to break {clip(page.text('lock'))}" if key else "")
+    if key:
+        return f"Revoked lease {lease:x} to break {clip(page.text('lock'))}"
+    return f"Revoked lease {lease:x}"
 
 
 VIEWS = {"locks": locks, "lock": lock}

@@ -28,14 +28,19 @@ async def overview(page: PageRequest) -> dict[str, Any]:
 async def counts(account: Account) -> dict[str, int]:
     """Return the numbers in the sidebar, by path."""
     findings, inventory = await _survey(account)
-    found = {"": sum(each.severity != "info" for each in findings or ()), "locks": len(account.feed.locks.graph.locks)}
+    problems = sum(finding.severity != "info" for finding in findings or ())
+    numbers = {"": problems, "locks": len(account.feed.locks.graph.locks)}
+
     if inventory is not None:
-        found["services"], found["configs"] = len(inventory.services), len(inventory.configs)
-        found["queues"] = len(inventory.queues) + len(inventory.jobs)
-    return found
+        numbers["services"] = len(inventory.services)
+        numbers["configs"] = len(inventory.configs)
+        numbers["queues"] = len(inventory.queues) + len(inventory.jobs)
+    return numbers
 
 
 async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | None]:
+    """Return the findings of `doctor` and the names of all objects. Each is None if it is not available."""
+
     async def inventory() -> Inventory | None:
         try:
             return await account.inventory()
@@ -49,6 +54,7 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
 
     if not account.feed.locks.complete:  # the checks would miss deadlocks and slow down the scan
         return None, await inventory()
+
     # Busy clusters change constantly, so the checks run at most once per tick and after each action.
     findings = account.cache.get("doctor", doctor, account.ticks)
     return await asyncio.gather(findings, inventory())

@@ -24,8 +24,9 @@ async def queues(page: PageRequest) -> dict[str, Any]:
     inventory = await page.account.inventory()
     if inventory is None:
         return {"queues": None, "jobs": None}
+
     names = page.paginate([name for name in inventory.queues if page.matches(name)], size=20)
-    jobs = page.paginate([name for name in inventory.jobs if page.matches(name)], "jobs", 20)
+    jobs = page.paginate([name for name in inventory.jobs if page.matches(name)], "jobs", size=20)
     states, statuses = await asyncio.gather(
         _read_each(names.items, lambda name: _state(page, name)),
         _read_each(jobs.items, lambda name: page.client.periodic_job(name).status(1)),
@@ -34,6 +35,8 @@ async def queues(page: PageRequest) -> dict[str, Any]:
 
 
 async def _read_each(names: Sequence[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T | None]:
+    """Read all names concurrently. The result of an invalid one is None."""
+
     async def attempt(name: str) -> T | None:
         try:
             return await read(name)
@@ -44,32 +47,39 @@ async def _read_each(names: Sequence[str], read: Callable[[str], Awaitable[T]]) 
 
 
 async def _state(page: PageRequest, name: str) -> tuple[QueueDepth, bool, list[Sample]]:
-    found = page.client.queue(name)
-    depth = await found.depth()
-    return depth, await found.is_paused(), [*page.account.depths.get(name, ()), Sample(time.time(), depth.total)]
+    """Return the depth of a queue, whether it is paused, and the samples of its chart up to now."""
+    queue = page.client.queue(name)
+    depth = await queue.depth()
+    paused = await queue.is_paused()
+    samples = [*page.account.depths.get(name, ()), Sample(time.time(), depth.total)]
+    return depth, paused, samples
 
 
 async def queue(page: PageRequest) -> dict[str, Any]:
     """Show the depth of one queue, and its jobs in each state."""
-    name, cache = page.text("name"), page.account.cache
-    found, version = page.client.queue(name), page.account.feed.version(b"queues")
+    name = page.text("name")
+    cache = page.account.cache
+    queue = page.client.queue(name)
+    version = page.account.feed.version(b"queues")
 
     async def listed(state: str, read: Callable[..., Awaitable[JobPage]]) -> JobPage | None:
+        """Read one page of the jobs in a state. Its cursor is in the URL parameter that is named after the state."""
         after = page.raw(state).decode(errors="replace") or None
         return await cache.get((state, name, after), lambda: read(limit=20, after=after), version)
 
     (depth, paused, depths), active, dead, waiting, delayed = await asyncio.gather(
         _state(page, name),
-        cache.get(("active", name), found.in_progress, version),
-        listed("dead", found.dead_page),
-        listed("waiting", found.waiting),
-        listed("delayed", found.delayed),
+        cache.get(("active", name), queue.in_progress, version),
+        listed("dead", queue.dead_page),
+        listed("waiting", queue.waiting),
+        listed("delayed", queue.delayed),
     )
+
     return {
         "depth": depth,
         "paused": paused,
         "depths": depths,
-        "active": None if active is None else page.paginate(active, "active", 20),
+        "active": None if active is None else page.paginate(active, "active", size=20),
         "dead": dead,
         "processes": await page.account.processes(),
         "waiting": waiting,
@@ -79,11 +89,12 @@ async def queue(page: PageRequest) -> dict[str, Any]:
 
 async def queue_job(page: PageRequest) -> dict[str, Any]:
     """Show the payload and the failures of one job in a queue."""
-    name, job_id = page.text("name"), page.raw("id").decode(errors="replace")
+    name = page.text("name")
+    job_id = page.raw("id").decode(errors="replace")
 
     async def read() -> list[JobInfo]:  # the cache uses None for "still loading"
-        found = await page.client.queue(name).job(job_id, timeout=60)
-        return [found] if found else []
+        job = await page.client.queue(name).job(job_id, timeout=60)
+        return [job] if job else []
 
     jobs = await page.account.cache.get(("job", name, job_id), read, page.account.feed.version(b"queues"))
     return {"jobs": jobs, "processes": await page.account.processes()}
@@ -93,20 +104,32 @@ async def job(page: PageRequest) -> dict[str, Any]:
     """Show the runs of one periodic job, and the locks that its current run is waiting for."""
     status = await page.client.periodic_job(page.text("name")).status()
     running = {(run.by.host, run.by.pid) for run in status.runs if run.outcome.value == "running"}
-    blockers = [
-        lock
-        for lock in page.account.feed.locks.graph.locks
-        if any(not each.holds and (each.owner.host, each.owner.pid) in running for each in lock.contenders)
-    ]
+
+    blockers = []
+    for lock in page.account.feed.locks.graph.locks:
+        waiters = [contender.owner for contender in lock.contenders if not contender.holds]
+        if any((waiter.host, waiter.pid) in running for waiter in waiters):
+            blockers.append(lock)
+
     return {"status": status, "runs": page.paginate(status.runs), "blockers": blockers[:5]}
 
 
-def _simple(group: str, verb: str, text: str, done: str, call: Callable[[PageRequest], Awaitable[object]]) -> Action:
-    """Create an action that only needs the name of a queue or a job."""
+def _simple(group: str, verb: str, *, text: str, done: str, call: Callable[[PageRequest], Awaitable[object]]) -> Action:
+    """Create an action that only needs the name of a queue or a job.
+
+    Args:
+        group: The first word of the equivalent command, such as "queue".
+        verb: Its second word, which is also the label of the button.
+        text: A description of the effect.
+        done: The message afterwards, without the name.
+        call: Makes the change.
+    """
 
     async def prompt(page: PageRequest) -> Prompt:
-        name, label = page.text("name"), verb.capitalize()
-        return Prompt(f"{label} {clip(name)}?", label, text=text, command=Command(f"{group} {verb}", [name]))
+        name = page.text("name")
+        label = verb.capitalize()
+        command = Command(f"{group} {verb}", [name])
+        return Prompt(title=f"{label} {clip(name)}?", button=label, text=text, command=command)
 
     async def apply(page: PageRequest) -> str:
         await call(page)
@@ -116,49 +139,69 @@ def _simple(group: str, verb: str, text: str, done: str, call: Callable[[PageReq
 
 
 async def _confirm_retry(page: PageRequest) -> Prompt:
-    name, job_id = page.text("name"), page.text("id")
-    count = (await page.client.queue(name).depth()).dead
-    return Prompt(
-        f"Retry job {clip(job_id)}?" if job_id else f"Retry {plural(count, 'dead job')}?",
-        "Retry",
-        text=f"Retried jobs return to {clip(name)} with their attempts reset.",
-        command=Command("queue retry", [name, job_id]) if job_id else Command("queue retry", [name], ["--all"]),
-    )
+    name = page.text("name")
+    job_id = page.text("id")
+    depth = await page.client.queue(name).depth()
+
+    if job_id:
+        title = f"Retry job {clip(job_id)}?"
+        command = Command("queue retry", [name, job_id])
+    else:
+        title = f"Retry {plural(depth.dead, 'dead job')}?"
+        command = Command("queue retry", [name], ["--all"])
+
+    text = f"Retried jobs return to {clip(name)} with their attempts reset."
+    return Prompt(title=title, button="Retry", text=text, command=command)
 
 
 async def _retry(page: PageRequest) -> str:
-    found = page.client.queue(page.text("name"))
-    ids = [page.text("id")] if page.text("id") else await _dead_ids(found)
-    retried = [each for each in ids if await found.revive(each)]
-    return f"Retried {plural(len(retried), 'job')} of {clip(page.text('name'))} {clip(page.text('id'))}".strip()
+    name = page.text("name")
+    queue = page.client.queue(name)
+    if selected := page.text("id"):
+        ids = [selected]
+    else:
+        ids = await _dead_ids(queue)
+
+    retried = [job_id for job_id in ids if await queue.revive(job_id)]
+    return f"Retried {plural(len(retried), 'job')} of {clip(name)} {clip(selected)}".strip()
 
 
-async def _dead_ids(found: aio.Queue) -> list[str]:
+async def _dead_ids(queue: aio.Queue) -> list[str]:
     """Return the IDs of the dead jobs by priority and age, without keeping their payloads in memory."""
     jobs: list[tuple[int, float, str]] = []
     cursor = None
     while True:
-        listed = await found.dead_page(after=cursor)
-        jobs += [(each.priority, each.put_at, each.id) for each in listed.jobs]
-        if (cursor := listed.cursor) is None:
+        listed = await queue.dead_page(after=cursor)
+        jobs += [(job.priority, job.put_at, job.id) for job in listed.jobs]
+        cursor = listed.cursor
+        if cursor is None:
             return [job_id for _, _, job_id in sorted(jobs)]
 
 
 async def _confirm_purge(page: PageRequest) -> Prompt:
-    name, dead = page.text("name"), "dead" in page.params
+    name = page.text("name")
     depth = await page.client.queue(name).depth()
+
+    if "dead" in page.params:
+        jobs = plural(depth.dead, "dead job")
+        options = ["--dead"]
+    else:
+        jobs = plural(depth.queued, "waiting job")
+        options = []
+
     return Prompt(
-        f"Delete {plural(depth.dead, 'dead job') if dead else plural(depth.queued, 'waiting job')} of {clip(name)}?",
-        "Delete",
+        title=f"Delete {jobs} of {clip(name)}?",
+        button="Delete",
         warning="This cannot be undone. Jobs that arrive before you confirm are deleted too.",
-        command=Command("queue purge", [name], ["--dead"] * dead),
+        command=Command("queue purge", [name], options),
     )
 
 
 async def _purge(page: PageRequest) -> str:
     dead = "dead" in page.params
     count = await page.client.queue(page.text("name")).purge(dead=dead, timeout=60)
-    return f"Deleted {plural(count, 'dead job' if dead else 'waiting job')} of {clip(page.text('name'))}"
+    noun = "dead job" if dead else "waiting job"
+    return f"Deleted {plural(count, noun)} of {clip(page.text('name'))}"
 
 
 VIEWS = {"queues": queues, "queue": queue, "queue-job": queue_job, "job": job}
@@ -168,36 +211,36 @@ ACTIONS = {
     "pause-queue": _simple(
         "queue",
         "pause",
-        "Consumers finish their jobs and take no new ones. Producers can still add jobs.",
-        "Paused queue",
-        lambda page: page.client.queue(page.text("name")).pause(),
+        text="Consumers finish their jobs and take no new ones. Producers can still add jobs.",
+        done="Paused queue",
+        call=lambda page: page.client.queue(page.text("name")).pause(),
     ),
     "resume-queue": _simple(
         "queue",
         "resume",
-        "Consumers take jobs again.",
-        "Resumed queue",
-        lambda page: page.client.queue(page.text("name")).resume(),
+        text="Consumers take jobs again.",
+        done="Resumed queue",
+        call=lambda page: page.client.queue(page.text("name")).resume(),
     ),
     "pause-job": _simple(
         "jobs",
         "pause",
-        "No scheduled run starts until you resume the job. A run in progress continues.",
-        "Paused job",
-        lambda page: page.client.periodic_job(page.text("name")).pause(),
+        text="No scheduled run starts until you resume the job. A run in progress continues.",
+        done="Paused job",
+        call=lambda page: page.client.periodic_job(page.text("name")).pause(),
     ),
     "resume-job": _simple(
         "jobs",
         "resume",
-        "The job follows its schedule again.",
-        "Resumed job",
-        lambda page: page.client.periodic_job(page.text("name")).resume(),
+        text="The job follows its schedule again.",
+        done="Resumed job",
+        call=lambda page: page.client.periodic_job(page.text("name")).resume(),
     ),
     "run-job": _simple(
         "jobs",
         "run",
-        "One extra run starts as soon as no other run is in progress.",
-        "Requested a run of",
-        lambda page: page.client.periodic_job(page.text("name")).run_now(),
+        text="One extra run starts as soon as no other run is in progress.",
+        done="Requested a run of",
+        call=lambda page: page.client.periodic_job(page.text("name")).run_now(),
     ),
 }

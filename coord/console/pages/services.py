@@ -30,18 +30,24 @@ def state_of(instance: Instance) -> str:
         return "drained"
     if instance.superseded:
         return "superseded"
-    return "weight 0" if instance.state == "up" and not instance.weight else clip(instance.state, 20)
+    if instance.state == "up" and not instance.weight:
+        return "weight 0"
+    return clip(instance.state, 20)
 
 
 async def _summaries(account: Account) -> dict[str, ServiceSummary] | None:
+    """Return the summary of each service by name, or None if they are still being read."""
+
     def read() -> dict[str, ServiceSummary]:
-        found: dict[str, ServiceSummary] = {}
-        for each in sorted(account.blocking_client.instances(timeout=60), key=lambda each: each.available):
-            if each.service not in found:
-                found[each.service] = ServiceSummary(each.service, [], Counter())
-            found[each.service].instances.append(each)
-            found[each.service].states[state_of(each)] += 1
-        return found
+        instances = account.blocking_client.instances(timeout=60)
+        summaries: dict[str, ServiceSummary] = {}
+        for instance in sorted(instances, key=lambda instance: instance.available):
+            if instance.service not in summaries:
+                summaries[instance.service] = ServiceSummary(name=instance.service, instances=[], states=Counter())
+            summary = summaries[instance.service]
+            summary.instances.append(instance)
+            summary.states[state_of(instance)] += 1
+        return summaries
 
     return await account.cache.get("instances", lambda: asyncio.to_thread(read), account.feed.version(b"services"))
 
@@ -49,12 +55,13 @@ async def _summaries(account: Account) -> dict[str, ServiceSummary] | None:
 async def services(page: PageRequest) -> dict[str, Any]:
     """List the services, those with unavailable instances first."""
     summaries = await _summaries(page.account)
-    found = [each for each in (summaries or {}).values() if page.matches(each.name)]
-    found.sort(key=lambda each: (each.states["up"] == len(each.instances), each.name))
-    departures = [each for each in page.account.feed.departures if page.matches(each.service)]
+    matching = [summary for summary in (summaries or {}).values() if page.matches(summary.name)]
+    matching.sort(key=lambda summary: (summary.states["up"] == len(summary.instances), summary.name))
+
+    departures = [departure for departure in page.account.feed.departures if page.matches(departure.service)]
     return {
-        "services": None if summaries is None else page.paginate(found),
-        "departures": page.paginate(departures, "left", 10),
+        "services": None if summaries is None else page.paginate(matching),
+        "departures": page.paginate(departures, "left", size=10),
     }
 
 
@@ -63,24 +70,32 @@ async def service(page: PageRequest) -> dict[str, Any]:
     name = page.text("name")
     drains = await page.client.drains(name).list()
     summaries = await _summaries(page.account)
-    instances = summaries[name].instances if summaries and name in summaries else []
+
+    instances = []
+    if summaries and name in summaries:
+        instances = summaries[name].instances
     if page.text("q"):
         instances = [
-            each for each in instances if page.matches(each.id, address(each.address), each.zone, state_of(each))
+            instance
+            for instance in instances
+            if page.matches(instance.id, address(instance.address), instance.zone, state_of(instance))
         ]
+
+    departures = [departure for departure in page.account.feed.departures if departure.service == name]
     return {
         "instances": None if summaries is None else page.paginate(instances),
-        "drains": page.paginate(drains, "drains", 10),
-        "departures": page.paginate(
-            [each for each in page.account.feed.departures if each.service == name], "left", 10
-        ),
+        "drains": page.paginate(drains, "drains", size=10),
+        "departures": page.paginate(departures, "left", size=10),
         "state_of": state_of,
     }
 
 
 def _target(page: PageRequest) -> str:
-    name, instance = clip(page.text("name")), address(page.text("instance"))
-    return f"instance {instance} of {name}" if instance else f"all instances of {name}"
+    """Describe what a drain applies to."""
+    name = clip(page.text("name"))
+    if instance := address(page.text("instance")):
+        return f"instance {instance} of {name}"
+    return f"all instances of {name}"
 
 
 def _arguments(page: PageRequest) -> list[str]:
@@ -88,11 +103,12 @@ def _arguments(page: PageRequest) -> list[str]:
 
 
 async def _confirm_drain(page: PageRequest) -> Prompt:
+    warning = "" if page.text("instance") else "Clients will find no instance of this service."
     return Prompt(
-        f"Drain {_target(page)}?",
-        "Drain",
+        title=f"Drain {_target(page)}?",
+        button="Drain",
         text="Drained instances stay registered, but receive no new requests. The drain survives a restart.",
-        warning="" if page.text("instance") else "Clients will find no instance of this service.",
+        warning=warning,
         fields=[
             Field("reason", "Reason", required=True),
             Field("duration", "Duration", hint="Such as 30m or 2h. Leave it empty to drain until further notice."),
@@ -110,15 +126,16 @@ async def _drain(page: PageRequest) -> str:
 
 async def _confirm_undrain(page: PageRequest) -> Prompt:
     return Prompt(
-        f"Remove the drain of {_target(page)}?",
-        "Remove drain",
+        title=f"Remove the drain of {_target(page)}?",
+        button="Remove drain",
         text="Requests resume immediately, unless another drain applies.",
         command=Command("drain remove", _arguments(page)),
     )
 
 
 async def _undrain(page: PageRequest) -> str:
-    if not await page.client.drains(page.text("name")).remove(page.text("instance") or None):
+    removed = await page.client.drains(page.text("name")).remove(page.text("instance") or None)
+    if not removed:
         raise UsageError("the drain has already been removed")
     return f"Removed the drain of {_target(page)}"
 
