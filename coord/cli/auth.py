@@ -66,11 +66,13 @@ def disable(options: Options) -> None:
 @click.pass_obj
 def status(options: Options) -> None:
     """Show whether authentication is enabled."""
-    found = options.connect().auth.status()
+    auth_status = options.connect().auth.status()
     if options.json:
-        output.as_json({"enabled": found.enabled, "authRevision": found.revision})
+        output.as_json({"enabled": auth_status.enabled, "authRevision": auth_status.revision})
+    elif auth_status.enabled:
+        output.line("Authentication is enabled")
     else:
-        output.line(f"Authentication is {'enabled' if found.enabled else 'disabled'}")
+        output.line("Authentication is disabled")
 
 
 @user.command("add", example="echo secret | coord user add billing")
@@ -84,10 +86,15 @@ def add_user(options: Options, name: str, interactive: bool, new_user_password: 
     password = new_user_password
     if no_password and password is not None:
         raise click.UsageError("--no-password and --new-user-password cannot be used together")
+
     if password is None and not no_password:
-        name, password = name.split(":", 1) if ":" in name else (name, _read_password(name, interactive))
+        if ":" in name:
+            name, password = name.split(":", 1)
+        else:
+            password = _read_password(name, interactive)
     if password == "":
         raise click.UsageError("the password is empty; use --no-password for a user who has a certificate")
+
     options.connect().auth.add_user(name, password)
     output.line(f"User {name} created")
 
@@ -116,7 +123,10 @@ def get_user(options: Options, name: str, detail: bool) -> None:
     client = options.connect()
     roles = client.auth.user_roles(name)
     if detail:
-        _permissions(options, {each: () if each == "root" else client.auth.permissions(each) for each in roles})
+        permissions: dict[str, Sequence[Permission]] = {}
+        for role_name in roles:
+            permissions[role_name] = () if role_name == "root" else client.auth.permissions(role_name)
+        _permissions(options, permissions)
     else:
         _names(options, "role", roles)
 
@@ -160,6 +170,7 @@ def delete_user(options: Options, name: str) -> None:
     auth = options.connect().auth
     roles = auth.user_roles(name)
     auth.delete_user(name)
+
     output.line(f"User {name} deleted")
     if name in roles:
         output.problem(f"The role {name} remains. If no other user needs it, run: coord role delete {name}")
@@ -233,16 +244,21 @@ def _names(options: Options, kind: str, names: Sequence[str]) -> None:
 
 
 def _permissions(options: Options, roles: Mapping[str, Sequence[Permission]]) -> None:
-    everything = [Permission(Access.READWRITE, EVERYTHING, EVERYTHING)]  # the role root needs no permissions
-    rows = [
-        {
-            "role": name,
-            "access": each.access.name.lower(),
-            "key": as_text(each.key),
-            "range_end": as_text(each.range_end),
-            "keys": describe_range(each.key, each.range_end),
-        }
-        for name, permissions in roles.items()
-        for each in (everything if name == "root" else permissions)
-    ]
+    """Print the permissions of roles, one in each row."""
+    everything = [Permission(Access.READWRITE, EVERYTHING, EVERYTHING)]
+
+    rows = []
+    for name, permissions in roles.items():
+        effective = everything if name == "root" else permissions  # the role root needs no permissions
+        rows += [
+            {
+                "role": name,
+                "access": permission.access.name.lower(),
+                "key": as_text(permission.key),
+                "range_end": as_text(permission.range_end),
+                "keys": describe_range(permission.key, permission.range_end),
+            }
+            for permission in effective
+        ]
+
     output.records(options.json, "permissions", rows, ("role", "access", "keys"))

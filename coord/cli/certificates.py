@@ -32,11 +32,13 @@ _PEM: Final = serialization.Encoding.PEM
 def write_private(path: Path, content: bytes) -> None:
     """Replace a file atomically. Only this user can read it."""
     make_private_directory(path.parent)
+
     partial = path.with_name(f"{path.name}.part")
     with open(open_private(partial, os.O_CREAT | os.O_TRUNC), "wb") as file:
         file.write(content)
         file.flush()
         sync(file.fileno())
+
     partial.replace(path)
     sync_directory(path.parent)
 
@@ -46,8 +48,14 @@ def create_ca(ca: Path) -> None:
     key = _own_key(ca)
     subject = _name(f"coord {ca.name}")
     now = datetime.now(UTC)
+
     builder = x509.CertificateBuilder(
-        subject, subject, key.public_key(), x509.random_serial_number(), now - _CLOCK_SKEW, now + _CA_LIFETIME
+        issuer_name=subject,
+        subject_name=subject,
+        public_key=key.public_key(),
+        serial_number=x509.random_serial_number(),
+        not_valid_before=now - _CLOCK_SKEW,
+        not_valid_after=now + _CA_LIFETIME,
     )
     certificate = (
         builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -55,6 +63,7 @@ def create_ca(ca: Path) -> None:
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
+
     write_private(ca.with_suffix(".crt"), certificate.public_bytes(_PEM))
 
 
@@ -70,17 +79,21 @@ def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) ->
         purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
         extensions.append(x509.SubjectAlternativeName(map(general_name, hosts)))
     extensions.append(x509.ExtendedKeyUsage(purposes))
-    _sign(ca, owner, _name(common_name), _own_key(owner).public_key(), extensions)
+
+    _sign(ca, owner, subject=_name(common_name), key=_own_key(owner).public_key(), extensions=extensions)
 
 
 def renew(ca: Path, owner: Path) -> datetime:
     """Sign a certificate again, and return its new expiry time."""
-    old, issuer = _read_certificate(owner), _read_certificate(ca)
+    old = _read_certificate(owner)
+    issuer = _read_certificate(ca)
     try:
         old.verify_directly_issued_by(issuer)
     except (ValueError, InvalidSignature) as error:
         raise UsageError(f"{owner}.crt was not issued by {ca}.crt; to change the CA, {REPLACE_KEYS}") from error
-    return _sign(ca, owner, old.subject, old.public_key(), [each.value for each in old.extensions])
+
+    extensions = [extension.value for extension in old.extensions]
+    return _sign(ca, owner, subject=old.subject, key=old.public_key(), extensions=extensions)
 
 
 def valid_until(owner: Path) -> datetime:
@@ -89,20 +102,32 @@ def valid_until(owner: Path) -> datetime:
 
 
 def _sign(ca: Path, owner: Path, subject: x509.Name, key: Any, extensions: Iterable[x509.ExtensionType]) -> datetime:
-    issuer, now = _read_certificate(ca), datetime.now(UTC)
+    """Write the owner's certificate for a public key, signed by the CA. Return its expiry time."""
+    issuer = _read_certificate(ca)
+    now = datetime.now(UTC)
     expiry = min(now + _LIFETIME, issuer.not_valid_after_utc)  # so that the warnings about expiry cover the CA too
     if expiry < now:
         raise UsageError(f"{ca}.crt has expired; {REPLACE_KEYS}")
+
     builder = x509.CertificateBuilder(
-        issuer.subject, subject, key, x509.random_serial_number(), now - _CLOCK_SKEW, expiry
+        issuer_name=issuer.subject,
+        subject_name=subject,
+        public_key=key,
+        serial_number=x509.random_serial_number(),
+        not_valid_before=now - _CLOCK_SKEW,
+        not_valid_after=expiry,
     )
-    for each in extensions:
-        builder = builder.add_extension(each, critical=isinstance(each, x509.BasicConstraints | x509.KeyUsage))
-    write_private(owner.with_suffix(".crt"), builder.sign(_read_key(ca), hashes.SHA256()).public_bytes(_PEM))
+    for extension in extensions:
+        critical = isinstance(extension, x509.BasicConstraints | x509.KeyUsage)
+        builder = builder.add_extension(extension, critical=critical)
+
+    certificate = builder.sign(_read_key(ca), hashes.SHA256())
+    write_private(owner.with_suffix(".crt"), certificate.public_bytes(_PEM))
     return expiry
 
 
 def _own_key(owner: Path) -> Any:
+    """Return the owner's private key, after creating it if there is none."""
     if not owner.with_suffix(".key").exists():
         key = ec.generate_private_key(ec.SECP256R1())
         content = key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -112,7 +137,7 @@ def _own_key(owner: Path) -> Any:
 
 def _read_key(owner: Path) -> Any:
     try:
-        return serialization.load_pem_private_key(owner.with_suffix(".key").read_bytes(), None)
+        return serialization.load_pem_private_key(owner.with_suffix(".key").read_bytes(), password=None)
     except (ValueError, TypeError) as error:
         raise UsageError(f"{owner}.key is not an unencrypted key in PEM format") from error
 
@@ -129,6 +154,14 @@ def _name(common_name: str) -> x509.Name:
 
 
 def _key_usage(*, ca: bool) -> x509.KeyUsage:
-    unused = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
-    others = dict.fromkeys((*unused, "encipher_only", "decipher_only"), False)
-    return x509.KeyUsage(digital_signature=not ca, key_cert_sign=ca, crl_sign=ca, **others)
+    return x509.KeyUsage(
+        digital_signature=not ca,
+        key_cert_sign=ca,
+        crl_sign=ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )

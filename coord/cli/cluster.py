@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import signal
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
@@ -23,6 +24,7 @@ from coord.server.run.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
     from coord import Client
+    from coord._core.model import ClusterMember
     from coord.cli.cluster_folder import ClusterFolder, Member
     from coord.cli.shared_settings import Inheritance
 
@@ -61,12 +63,13 @@ def init(folder: Path, members: tuple[str, ...], config_dir: PurePosixPath, data
     """
     from coord.cli.cluster_folder import ClusterFolder, Directories, Member
 
-    parsed = [Member.parse(each) for each in members]
+    parsed = [Member.parse(text) for text in members]
     files = ClusterFolder.create(folder, parsed, Directories(config_dir, data_dir))
     if len(parsed) == 2:
         output.problem(
             "Warning: two members stop serving if either fails. Add a third with `coord cluster add-member`."
         )
+
     output.line(f"Created {folder}. Keep it private, and back it up.")
     for member, file in zip(parsed, files, strict=True):
         _show_start(folder / member.name, member.url.host, file)
@@ -97,10 +100,14 @@ def add_user(options: Options, folder: Path, name: str, prefix: str, yes: bool) 
         raise UsageError(f"--prefix must end in a slash, or {prefix!r} would also cover {prefix + '2/'!r}")
     cluster = ClusterFolder.open(folder)
     cluster.check_user(name)
+
     applications = cluster.applications()
-    for other, taken in applications.items():
-        if other != name and (prefix.startswith(taken) or taken.startswith(prefix)):
-            output.problem(f"Warning: {prefix!r} overlaps {taken!r}, so {name} and {other} share keys")
+    for other, other_prefix in applications.items():
+        overlaps = prefix.startswith(other_prefix) or other_prefix.startswith(prefix)
+        if other != name and overlaps:
+            output.problem(f"Warning: {prefix!r} overlaps {other_prefix!r}, so {name} and {other} share keys")
+
+    # Before authentication is enabled, check that this is the complete cluster that the folder describes.
     client = _connect(options, cluster)
     if not cluster_admin.has_authentication(client):
         cluster_admin.check_voters(client, list(cluster.members()))
@@ -111,23 +118,31 @@ def add_user(options: Options, folder: Path, name: str, prefix: str, yes: bool) 
             )
             confirm("Open this cluster to applications?", yes=yes)
     cluster_admin.add_user(client, name, prefix)
-    # Only now, because on etcd any certificate has full access while authentication is disabled.
-    cluster.write_user(name, UserFolder.read(cluster.url("root")).endpoints.split(","), prefix)
+
+    # Write the certificate only now, because on etcd any certificate has full access while authentication is disabled.
+    endpoints = UserFolder.read(cluster.url("root")).endpoints.split(",")
+    cluster.write_user(name, endpoints, prefix)
+
     output.line(f"User {name} may read and write {prefix}")
     output.line(f"Copy {folder / name} to the application's host, and set its path there:")
     output.line(f"  export COORD_ENDPOINTS=file:///run/secrets/{name}")
 
 
 def _connect(options: Options, cluster: ClusterFolder, avoid: Member | None = None) -> Client:
-    """Connect as root, until the command ends."""
-    context, root = click.get_current_context(), UserFolder.read(cluster.url("root"))
+    """Connect as root, until the command ends. The member `avoid` is used only if there is no other endpoint."""
+    context = click.get_current_context()
+    root = UserFolder.read(cluster.url("root"))
+
+    # Only --endpoints overrides the folder. COORD_ENDPOINTS may be set for another cluster.
     endpoints = root.endpoints
-    # Not COORD_ENDPOINTS, which may be set for another cluster.
     if options.endpoints and context.find_root().get_parameter_source("endpoints") is ParameterSource.COMMANDLINE:
-        endpoints = options.endpoints if "://" in options.endpoints else f"https://{options.endpoints}"
+        endpoints = options.endpoints
+        if "://" not in endpoints:
+            endpoints = f"https://{endpoints}"
     if endpoints.startswith(SCHEME):
         endpoints = UserFolder.read(endpoints).endpoints
-    urls = [each.url for each in address.parse(endpoints).endpoints]
+
+    urls = [endpoint.url for endpoint in address.parse(endpoints).endpoints]
     preferred = [url for url in urls if avoid is None or url != str(avoid.url)]
     return context.with_resource(cluster_admin.connect(preferred or urls, root.tls, options.timeout))
 
@@ -145,8 +160,11 @@ def add_member(folder: Path, member: str, config_dir: PurePosixPath, data_dir: P
     """
     from coord.cli.cluster_folder import ClusterFolder, Directories, Member
 
-    cluster, parsed = ClusterFolder.open(folder), Member.parse(member)
-    _show_inheritance(cluster.add_member(parsed, Directories(config_dir, data_dir)))
+    cluster = ClusterFolder.open(folder)
+    parsed = Member.parse(member)
+    inheritance = cluster.add_member(parsed, Directories(config_dir, data_dir))
+
+    _show_inheritance(inheritance)
     _show_start(folder / parsed.name, parsed.url.host, cluster.path_on_host(parsed.name))
     if not cluster.joins_by_itself(parsed.name):
         output.line(f"Without require-auth, a new member also needs this, as root: coord member add {parsed.peer_url}")
@@ -154,7 +172,7 @@ def add_member(folder: Path, member: str, config_dir: PurePosixPath, data_dir: P
 
 
 def _show_inheritance(inheritance: Inheritance) -> None:
-    """Print only names, because a value may be a secret."""
+    """Print what a new member has taken over. It gives only names, because a value may be a secret."""
     if names := ", ".join([*inheritance.copied, *inheritance.files]):
         output.line(f"Copied from the other members: {names}")
     if names := ", ".join(inheritance.left_out):
@@ -184,6 +202,7 @@ def remove_member(options: Options, folder: Path, name: str, yes: bool) -> None:
     member = members.pop(name, None)
     if not members:
         raise UsageError(f"{folder} must keep at least one member")
+
     try:
         client = _connect(options, cluster, avoid=member)  # it may shut down before it responds
         listed = client.members()
@@ -195,18 +214,32 @@ def remove_member(options: Options, folder: Path, name: str, yes: bool) -> None:
         output.line(f"The cluster still counts {name}. If it regains its quorum by itself, repeat this command.")
         output.line(f"After a restore or a recovery, {name} must never start again with its data.")
     else:
-        # A member from `coord member add` has no name until it starts.
-        found = [each for each in listed if each.name == name or (member and str(member.peer_url) in each.peer_urls)]
-        if not found and member is None:
-            raise UsageError(f"neither {folder} nor the cluster has a member named {name}")
-        if len(found) > 1:
-            raise UsageError(f"several members have the name or address of {name}; use `coord member remove ID` first")
-        left = client.maintenance.remove_member(found[0].id) if found else listed
-        output.line(f"The voters are now {', '.join(sorted(each.name for each in left if not each.learner))}.")
+        _remove_from_cluster(client, listed, folder, name=name, member=member)
+
     if member is not None:
         cluster.remove_member(member)
     output.line(f"Disable the service of {name}, as with `systemctl disable --now coord`, and delete its key there.")
     _show_updates(cluster)
+
+
+def _remove_from_cluster(
+    client: Client, listed: Sequence[ClusterMember], folder: Path, *, name: str, member: Member | None
+) -> None:
+    """Remove a member from the running cluster, if that lists it. `member` is None if the folder does not have it."""
+    # A member from `coord member add` has no name until it starts, so its peer URL counts too.
+    peer_url = None if member is None else str(member.peer_url)
+    matches = [candidate for candidate in listed if candidate.name == name or peer_url in candidate.peer_urls]
+    if not matches and member is None:
+        raise UsageError(f"neither {folder} nor the cluster has a member named {name}")
+    if len(matches) > 1:
+        raise UsageError(f"several members have the name or address of {name}; use `coord member remove ID` first")
+
+    remaining = listed
+    if matches:
+        remaining = client.maintenance.remove_member(matches[0].id)
+
+    voters = sorted(other.name for other in remaining if not other.learner)
+    output.line(f"The voters are now {', '.join(voters)}.")
 
 
 def _show_updates(cluster: ClusterFolder) -> None:
@@ -228,6 +261,7 @@ def renew(folder: Path) -> None:
     cluster = ClusterFolder.open(folder)
     for file, expiry in cluster.renew():
         output.line(f"{file} is valid until {expiry:%Y-%m-%d}")
+
     output.line("Copy each tls.crt over the old one. Members and applications load it without a restart.")
     output.line(f"No certificate outlives the CAs. Before {cluster.expiry():%Y-%m-%d}, {REPLACE_KEYS}.")
 
@@ -249,14 +283,18 @@ def start(size: int, port: int, data_dir: Path | None) -> None:
     with ExitStack() as stack:
         # Handle SIGTERM like Ctrl-C, so that the members are stopped and the directory is deleted.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coord-cluster-")))
-        cluster = stack.enter_context(LocalCluster(directory, size, port=port))
+
+        if data_dir is None:
+            data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coord-cluster-")))
+        cluster = stack.enter_context(LocalCluster(data_dir, size, port=port))
+
         processes = {member.name: member.process for member in cluster.members if member.process}
         output.table(
             ("NAME", "ENDPOINT", "PID"),
             ((member.name, member.client_url, str(processes[member.name].pid)) for member in cluster.members),
         )
         output.line(f"export COORD_ENDPOINTS={cluster.url}")
+
         _report_exits(cluster)
         raise Unavailable("all members have exited")
 
@@ -266,7 +304,8 @@ def _report_exits(cluster: LocalCluster) -> None:
     running = list(cluster.members)
     while running:
         Mailbox().wait(_POLL_SECONDS)
-        for member in [each for each in running if not each.running]:
+        exited = [member for member in running if not member.running]
+        for member in exited:
             running.remove(member)
             output.problem(f"coord cluster: {member.describe_exit()}")
             output.problem(f"coord cluster: {len(running)} of {len(cluster.members)} members are running")

@@ -29,18 +29,21 @@ def connect(endpoints: Sequence[str], tls: coord.Tls, timeout: float) -> coord.C
 
     with ThreadPoolExecutor() as pool:
         results = dict(zip(endpoints, pool.map(cluster_id, endpoints), strict=True))
-    ids = {url: each for url, each in results.items() if isinstance(each, int)}
-    errors = {url: each for url, each in results.items() if isinstance(each, RequestError)}
+    ids = {url: result for url, result in results.items() if isinstance(result, int)}
+    errors = {url: result for url, result in results.items() if isinstance(result, RequestError)}
+
     if not ids:
         raise errors[endpoints[0]]
     for url, error in errors.items():
         output.problem(f"Warning: {url} does not respond: {error}")
+
     if len(set(ids.values())) > 1:
-        found = ", ".join(f"{url} to {each:x}" for url, each in ids.items())
+        clusters = ", ".join(f"{url} to {number:x}" for url, number in ids.items())
         raise UsageError(
-            f"the endpoints belong to different clusters: {found}. "
+            f"the endpoints belong to different clusters: {clusters}. "
             "Stop the members of the wrong ones, move their data directories aside, and start them again"
         )
+
     return coord.connect(",".join(ids), tls=tls, timeout=timeout)
 
 
@@ -54,7 +57,7 @@ def has_authentication(client: coord.Client) -> bool:
 
 def check_voters(client: coord.Client, names: Sequence[str]) -> None:
     """Raise `UsageError` unless all these members vote."""
-    voters = {each.name for each in client.members() if not each.learner}
+    voters = {member.name for member in client.members() if not member.learner}
     if missing := [name for name in names if name not in voters]:
         raise UsageError(
             f"authentication was not enabled, because these members are not voters: {', '.join(missing)}. "
@@ -65,16 +68,22 @@ def check_voters(client: coord.Client, names: Sequence[str]) -> None:
 def add_user(client: coord.Client, name: str, prefix: str) -> None:
     """Create a user with access to one prefix, and enable authentication."""
     auth = client.auth
-    users, roles = auth.users(), auth.roles()
+    users = auth.users()
+    roles = auth.roles()
+
+    # The command can be repeated, but must not take over a user or a role that has another purpose.
     if name in users and set(auth.user_roles(name)) - {name}:
         raise UsageError(f"the user {name} already exists with other roles")
     if name in roles and set(auth.permissions(name)) - {Permission(Access.READWRITE, *span(prefix, prefix=True))}:
         raise UsageError(f"the role {name} already exists with other permissions")
-    for each in ("root", name):
-        if each not in roles:
-            auth.add_role(each)
-        if each not in users:
-            auth.add_user(each)
-        auth.grant_role(each, each)
+
+    # Root and the new user each have a role of the same name.
+    for user in ("root", name):
+        if user not in roles:
+            auth.add_role(user)
+        if user not in users:
+            auth.add_user(user)
+        auth.grant_role(user, user)
+
     auth.grant(name, prefix, prefix=True)
     auth.enable()

@@ -35,6 +35,7 @@ _OTHER_BOOTSTRAP: Final = re.compile(r"join|initial-cluster-state|discovery(-.*)
 _IGNORE_FILE: Final = ".gitignore"
 _IGNORE_ALL: Final = b"# This folder contains private keys.\n*\n"
 _MIN_MEMBERS: Final = 2
+_PORTS_PER_MEMBER: Final = 3
 _MAX_PORT: Final = 65533
 
 
@@ -53,7 +54,11 @@ class Member:
             url = parse_url(address.parse(f"https://{host}").endpoints[0].url)
         except ValueError as error:
             raise UsageError(f"a member must be NAME=HOST or NAME=HOST:PORT, not {text!r}: {error}") from error
-        is_host = url.host not in ("0.0.0.0", "::") if url.host_is_ip else _HOST_NAME.fullmatch(url.host)
+
+        if url.host_is_ip:
+            is_host = url.host not in ("0.0.0.0", "::")
+        else:
+            is_host = _HOST_NAME.fullmatch(url.host) is not None
         if not is_host or set(host) & set(",@/%") or url.port > _MAX_PORT:
             raise UsageError(f"{host!r} must be a host name or IP address, with an optional port up to {_MAX_PORT}")
         return cls(name, url)
@@ -71,7 +76,7 @@ class Member:
         """Whether both would listen on the same address and port."""
         hosts = {self.url.host, other.url.host}
         is_same = len(hosts) == 1 or hosts in ({"localhost", "127.0.0.1"}, {"localhost", "::1"})
-        return is_same and abs(self.url.port - other.url.port) < 3
+        return is_same and abs(self.url.port - other.url.port) < _PORTS_PER_MEMBER
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +92,8 @@ class ClusterFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._members_ca, self._users_ca = path / "ca" / "members", path / "ca" / "users"
+        self._members_ca = path / "ca" / "members"
+        self._users_ca = path / "ca" / "users"
 
     @classmethod
     def open(cls, path: Path) -> ClusterFolder:
@@ -95,6 +101,7 @@ class ClusterFolder:
         for key in (path / "ca" / "members.key", path / "ca" / "users.key"):
             if not key.exists():
                 raise UsageError(f"{key} is missing; name the folder that `coord cluster init` created")
+
         folder = cls(path)
         copies = [name for name in folder._names_with(_SERVER_FILE) if folder._load_server(name).get("name") != name]
         copies += [name for name in folder._names_with(SETTINGS_FILE) if not _NAME.fullmatch(name)]
@@ -114,25 +121,31 @@ class ClusterFolder:
             raise UsageError(f"{path} already exists and is not empty")
         if not path.parent.is_dir():
             raise UsageError(f"the folder {path.parent} does not exist")
+
+        # Build everything in a temporary directory on the same file system, and then move it into place.
         parent = path if exists else path.parent
         with tempfile.TemporaryDirectory(prefix=f".{path.name}-", dir=parent) as temporary:
             folder = cls(Path(temporary, "cluster"))
             write_private(folder.path / _IGNORE_FILE, _IGNORE_ALL)
             certificates.create_ca(folder._members_ca)
             certificates.create_ca(folder._users_ca)
-            folder.write_user("root", [str(each.url) for each in members], "")
+
+            folder.write_user("root", [str(member.url) for member in members], namespace="")
             for member in members:
                 folder._check_member(member)
                 folder._write_keys(member)
                 folder._write_server(member.name, _server_settings(member, members, directories))
+
             if exists:  # it may be a mount point or the working directory, which cannot be replaced
-                for name in (_IGNORE_FILE, "root", *(each.name for each in members), "ca"):
+                # The CAs come last, so that `open` refuses the folder until it is complete.
+                for name in (_IGNORE_FILE, "root", *(member.name for member in members), "ca"):
                     (folder.path / name).replace(path / name)
             else:
                 folder.path.chmod(0o700)
                 folder.path.rename(path)
+
         sync_directory(parent)
-        return [cls(path).path_on_host(each.name) for each in members]
+        return [cls(path).path_on_host(member.name) for member in members]
 
     def url(self, user: str) -> str:
         """Return the URL with which a user connects."""
@@ -181,24 +194,29 @@ class ClusterFolder:
         members = self.members()
         if not members:
             raise UsageError(f"{self.path} has no folder of a member to join")
+
         inheritance = Inheritance()
         if members.get(member.name) != member:
             self._check_member(member)
             inheritance = self._write_added_member(member, list(members.values()), directories)
+
         self._update_servers(self._names_with(_SERVER_FILE))
         for name in self._names_with(SETTINGS_FILE):
             user = self._read_client(name)
-            self._write_client(name, user | {"endpoints": list(dict.fromkeys([*user["endpoints"], str(member.url)]))})
+            endpoints = list(dict.fromkeys([*user["endpoints"], str(member.url)]))  # without duplicates
+            self._write_client(name, user | {"endpoints": endpoints})
         return inheritance
 
     def remove_member(self, member: Member) -> None:
         """Remove a member from all files, and delete its subfolder."""
-        others = {name: str(each.url) for name, each in self.members().items() if each != member}
+        others = {name: str(other.url) for name, other in self.members().items() if other != member}
         self._update_servers(list(others))
+
         for name in self._names_with(SETTINGS_FILE):
             user = self._read_client(name)
             endpoints = [url for url in user["endpoints"] if url != str(member.url)]
             self._write_client(name, user | {"endpoints": endpoints or list(others.values())})
+
         for file in ("tls.crt", "tls.key"):  # before server.yaml, without which a second attempt finds no member
             (self.path / member.name / file).unlink(missing_ok=True)
         shutil.rmtree(self.path / member.name)
@@ -210,15 +228,19 @@ class ClusterFolder:
         for name in members:
             self._check_copy(self._members_ca, self.path / name / "ca.crt")
             self._check_copy(self._users_ca, self.path / name / "users-ca.crt")
+
         for name in self._names_with("tls.crt"):
             ca = self._members_ca if name in members else self._users_ca
             yield self.path / name / "tls.crt", certificates.renew(ca, self.path / name / "tls")
 
     def _names_with(self, file: str) -> list[str]:
+        """Return the names of the subfolders that contain a file."""
         # Not glob(), which skips a folder that was given to the server's user, so that it would not be renewed.
-        return sorted(each.name for each in self.path.iterdir() if each.is_dir() and each / file in each.iterdir())
+        subfolders = (entry for entry in self.path.iterdir() if entry.is_dir())
+        return sorted(subfolder.name for subfolder in subfolders if subfolder / file in subfolder.iterdir())
 
     def _load_server(self, name: str) -> dict[str, Any]:
+        """Return the content of a member's server.yaml, without checking any setting."""
         file = self.path / name / _SERVER_FILE
         try:
             return {**yaml.safe_load(file.read_bytes())}
@@ -226,7 +248,10 @@ class ClusterFolder:
             raise UsageError(f"{file} must be a YAML map of settings") from error
 
     def _read_server(self, name: str) -> dict[str, Any]:
-        file, settings = self.path / name / _SERVER_FILE, self._load_server(name)
+        """Return the content of a member's server.yaml, after checking its advertised URLs."""
+        file = self.path / name / _SERVER_FILE
+        settings = self._load_server(name)
+
         try:
             parse_url(settings["advertise-client-urls"])
             parse_url(settings["initial-advertise-peer-urls"])
@@ -237,6 +262,7 @@ class ClusterFolder:
         return settings
 
     def _read_client(self, name: str) -> dict[str, Any]:
+        """Return the content of a user's client.json."""
         # Not UserFolder.read, which refuses the folder of an interrupted add-user.
         file = self.path / name / SETTINGS_FILE
         try:
@@ -248,11 +274,12 @@ class ClusterFolder:
     def _update_servers(self, names: Sequence[str]) -> None:
         """Give these members the same list, so that they can found a cluster after a restore on any of them."""
         servers = {name: self._read_server(name) for name in names}
-        listed = ",".join(f"{name}={each['initial-advertise-peer-urls']}" for name, each in servers.items())
+        listed = ",".join(f"{name}={settings['initial-advertise-peer-urls']}" for name, settings in servers.items())
         for name, settings in servers.items():
             self._write_server(name, _upgraded(settings) | {"initial-cluster": listed})
 
     def _check_name(self, name: str, taken_by: Sequence[str]) -> None:
+        """Raise `UsageError` if a name is invalid or reserved, or its subfolder has one of the files `taken_by`."""
         if not _NAME.fullmatch(name):
             raise UsageError(f"a name must have 1 to 50 lowercase letters, digits, '-' or '_', not {name!r}")
         if name in ("ca", "root"):
@@ -261,6 +288,7 @@ class ClusterFolder:
             raise UsageError(f"the cluster already has a member or user named {name}")
 
     def _check_member(self, member: Member) -> None:
+        """Raise `UsageError` unless the name and the ports of a new member are free."""
         self._check_name(member.name, taken_by=[_SERVER_FILE, SETTINGS_FILE])
         for other in self.members().values():
             if member.shares_port(other):
@@ -280,21 +308,27 @@ class ClusterFolder:
         write_private(self.path / name / _SERVER_FILE, yaml.safe_dump(settings, sort_keys=False).encode())
 
     def _write_added_member(self, member: Member, others: Sequence[Member], directories: Directories) -> Inheritance:
+        """Write the subfolder of a new member, with the settings and files that all the others share."""
         self._write_keys(member)
+
         new = MemberFiles(self.path / member.name, _server_settings(member, [*others, member], directories))
-        existing = [MemberFiles(self.path / each.name, _upgraded(self._read_server(each.name))) for each in others]
+        existing = [MemberFiles(self.path / other.name, _upgraded(self._read_server(other.name))) for other in others]
         inheritance = inherit(new, existing, shares_host=any(map(member.shares_host, others)))
+
         for name, content in inheritance.files.items():
             write_private(new.folder / name, content)
         self._write_server(member.name, new.settings)  # last, because it marks the subfolder as complete
         return inheritance
 
     def _write_keys(self, member: Member) -> None:
+        """Write a member's key and certificate, and the certificates of both CAs."""
         folder = self.path / member.name
+
         # The peer port checks the caller's address. Debian resolves a host's own name to 127.0.1.1, so members on that
         # host call each other from 127.0.0.1.
         hosts = {member.url.host, "127.0.0.1", "::1"}
         certificates.issue(self._members_ca, folder / "tls", f"member {member.name}", sorted(hosts))
+
         self._copy_ca(self._members_ca, folder / "ca.crt")
         self._copy_ca(self._users_ca, folder / "users-ca.crt")
 
@@ -303,13 +337,15 @@ class ClusterFolder:
 
 
 def _is_own_ignore_file(file: Path) -> bool:
-    """`rm -r prod/*` leaves this file behind."""
+    """Return whether this is the .gitignore of an earlier folder, which `rm -r prod/*` leaves behind."""
     return file.name == _IGNORE_FILE and file.read_bytes() == _IGNORE_ALL
 
 
 def _upgraded(settings: dict[str, Any]) -> dict[str, Any]:
     """Add `require-auth`, which the files of 1.0.0 lack, and drop what would block founding after a restore."""
     upgraded = {key: value for key, value in settings.items() if not _OTHER_BOOTSTRAP.fullmatch(str(key))}
+
+    # Client certificates can be required in two places. The later one in the file counts.
     spellings = (("client-cert-auth",), ("client-transport-security", "client-cert-auth"))
     cert_auth = [value for key, value in flatten(settings).items() if key in spellings]
     if cert_auth and str(cert_auth[-1]) in TRUE:
@@ -320,15 +356,24 @@ def _upgraded(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _server_settings(member: Member, members: Sequence[Member], parents: Directories) -> dict[str, Any]:
+    """Return the content of a new member's server.yaml."""
+    # Members on the same host need separate directories.
     if any(member.shares_host(other) for other in members if other != member):
         directories = Directories(parents.config / member.name, parents.data / f"data-{member.name}")
     else:
         directories = Directories(parents.config, parents.data / "data")
+
+    # A member that is known only by a host name, other than localhost, listens on all interfaces.
     url = member.url
-    listen = url if url.host_is_ip or url.is_local else replace(url, host="0.0.0.0")
-    metrics = [Url("http", listen.host, url.port + 2)]
+    listen = url
+    if not url.host_is_ip and not url.is_local:
+        listen = replace(url, host="0.0.0.0")
+
+    metrics_port = url.port + 2
+    metrics = [Url("http", listen.host, metrics_port)]
     if url.host_is_ip and not url.is_local:
-        metrics.append(Url("http", "127.0.0.1", url.port + 2))  # for the health check of the image
+        metrics.append(Url("http", "127.0.0.1", metrics_port))  # for the health check of the image
+
     tls = {
         "cert-file": str(directories.config / "tls.crt"),
         "key-file": str(directories.config / "tls.key"),
@@ -342,7 +387,7 @@ def _server_settings(member: Member, members: Sequence[Member], parents: Directo
         "listen-peer-urls": str(replace(listen, port=member.peer_url.port)),
         "initial-advertise-peer-urls": str(member.peer_url),
         "listen-metrics-urls": ",".join(map(str, metrics)),
-        "initial-cluster": ",".join(f"{each.name}={each.peer_url}" for each in members),
+        "initial-cluster": ",".join(f"{listed.name}={listed.peer_url}" for listed in members),
         "require-auth": True,
         "enable-grpc-gateway": False,  # it cannot identify users by their certificates
         "client-transport-security": tls | {"trusted-ca-file": str(directories.config / "users-ca.crt")},

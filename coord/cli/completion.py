@@ -20,4 +20,7 @@ def completion(context: click.Context, shell: str) -> None:
     Put the example into ~/.bashrc, or its equivalent into ~/.zshrc. For fish, save the output as
     ~/.config/fish/completions/coord.fish.
     """
-    output.verbatim(_SHELLS[shell](context.find_root().command, {}, "coord", "_COORD_COMPLETE").source())
+    completer = _SHELLS[shell](
+        cli=context.find_root().command, ctx_args={}, prog_name="coord", complete_var="_COORD_COMPLETE"
+    )
+    output.verbatim(completer.source())

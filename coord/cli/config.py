@@ -48,12 +48,14 @@ _force_option = click.option("--force", is_flag=True, help="Write values that ru
 def list_configs(options: Options) -> None:
     """List the configurations with their last change."""
     client = options.connect()
-    histories = {prefix: client.config(prefix).history() for prefix in client.inventory(locks=False).configs}
-    rows = [
-        {"prefix": prefix, "revision": last.revision, "changed": last.time or None, "author": last.author}
-        for prefix, entries in histories.items()
-        for last in entries[-1:]
-    ]
+    rows = []
+    for prefix in client.inventory(locks=False).configs:
+        if entries := client.config(prefix).history():
+            last = entries[-1]
+            rows.append(
+                {"prefix": prefix, "revision": last.revision, "changed": last.time or None, "author": last.author}
+            )
+
     output.records(options.json, "configs", rows, ("prefix", "revision", "changed", "author"))
 
 
@@ -64,17 +66,22 @@ def list_configs(options: Options) -> None:
 def get(options: Options, prefix: str, field: str | None) -> None:
     """Print all stored fields, or the value of one. Exit status 1 if that field is not stored."""
     snapshot = _config(options, prefix).stored(timeout=options.timeout)
-    text = None if field is None else config_files.text_at(snapshot.texts, field)
-    if field is not None and text is None:
+    if field is None:
+        if options.json:
+            output.as_json({"revision": snapshot.revision, "fields": dict(snapshot.texts)})
+        else:
+            _fields(snapshot.texts)
+        return
+
+    text = config_files.text_at(snapshot.texts, field)
+    if text is None:
         output.problem(f"coord config: {field!r} is not stored below {prefix}")
         sys.exit(1)
+
     if options.json:
-        chosen = snapshot.texts if field is None else {field: text}
-        output.as_json({"revision": snapshot.revision, "fields": dict(chosen)})
-    elif text is not None:
-        output.verbatim(_shown(text))
+        output.as_json({"revision": snapshot.revision, "fields": {field: text}})
     else:
-        _fields(snapshot.texts)
+        output.verbatim(_shown(text))
 
 
 @app.command("set", example="coord config set /app/ level=debug workers=8")
@@ -109,15 +116,24 @@ def change(
     texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)
     if not texts:
         raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
+
     config = _config(options, prefix, keep, author)
     _check(config, texts, force=force)
     if config_status.is_new(config):
         output.problem(f"coord config: warning: {config.prefix} is a new prefix; `coord config list` shows the others")
-    listed = config_status.read_reports(config) if wait else {}
+
+    # List the processes before the write, so that one which exits because of the change is noticed.
+    listed: config_status.Reports = {}
+    if wait:
+        listed = config_status.read_reports(config)
+
     result = config.update_stored(texts, timeout=options.timeout)
     _report(options, result)
-    if wait and not config_status.wait_until_applied(config, texts, result.revision, listed, wait_timeout):
-        sys.exit(1)
+
+    if wait:
+        applied = config_status.wait_until_applied(config, texts, result.revision, before=listed, timeout=wait_timeout)
+        if not applied:
+            sys.exit(1)
 
 
 @app.command(example="coord config status /app/")
@@ -141,7 +157,9 @@ def status(options: Options, prefix: str) -> None:
 def export(options: Options, prefix: str, file_format: config_files.FileFormat) -> None:
     """Print the stored fields as YAML, JSON or TOML."""
     texts = _config(options, prefix).stored().texts
-    output.raw(config_files.dump(texts, "json" if options.json else file_format).encode())
+    if options.json:
+        file_format = "json"
+    output.raw(config_files.dump(texts, file_format).encode())
 
 
 @app.command(example="coord config apply /app/ app.yaml --dry-run")
@@ -174,20 +192,35 @@ def apply(
     document = load_file(file)
     if prune and not document:
         raise click.UsageError(f"{file} is empty, so --prune would delete every field")
+
     config = _config(options, prefix, keep, author)
     stored = config.stored()
     before = stored.texts
-    changes = (dict.fromkeys(before) if prune else {}) | config_files.texts_of(document, before)
+
+    # None deletes a field, so --prune begins with that for every stored one.
+    changes: dict[str, str | None] = dict.fromkeys(before) if prune else {}
+    changes |= config_files.texts_of(document, before)
+
     differences = text_differences(before, apply_texts(before, changes))
-    _check(config, {each.field: each.after for each in differences}, force=force)
+    _check(config, {difference.field: difference.after for difference in differences}, force=force)
     if dry_run:
         _differences(options.json, differences)
         return
-    listed = config_status.read_reports(config) if wait else {}
+
+    # List the processes before the write, so that one which exits because of the change is noticed.
+    listed: config_status.Reports = {}
+    if wait:
+        listed = config_status.read_reports(config)
+
     result = config.update_stored(changes, if_revision=stored.revision)
     _report(options, result)
-    if wait and not config_status.wait_until_applied(config, changes, result.revision, listed, wait_timeout):
-        sys.exit(1)
+
+    if wait:
+        applied = config_status.wait_until_applied(
+            config, changes, result.revision, before=listed, timeout=wait_timeout
+        )
+        if not applied:
+            sys.exit(1)
 
 
 @app.command(example="coord config history /app/")
@@ -222,7 +255,7 @@ def diff(options: Options, prefix: str, before: int, after: int | None) -> None:
 def rollback(options: Options, prefix: str, revision: int, force: bool, keep: int, author: str | None) -> None:
     """Restore the configuration of an earlier revision. This is recorded as a new change in the history."""
     config = _config(options, prefix, keep, author)
-    _check(config, {each.field: each.before for each in config.diff(revision)}, force=force)
+    _check(config, {difference.field: difference.before for difference in config.diff(revision)}, force=force)
     _report(options, config.rollback(revision, timeout=options.timeout))
 
 
@@ -231,21 +264,30 @@ def _config(options: Options, prefix: str, keep: int = DEFAULT_KEEP, author: str
 
 
 def _check(config: coord.Config, texts: Mapping[str, str | None], *, force: bool) -> None:
+    """Check values against the schemas of the running processes, and print any warnings."""
+    if force:
+        return
+
     try:
-        warnings = () if force else config.check(texts)
+        warnings = config.check(texts)
     except ConfigInvalid as error:
         raise ConfigInvalid(f"{error}. Nothing was written; --force overrides this check") from error
+
     for warning in warnings:
         output.problem(f"coord config: warning: {warning}")
 
 
 def _report(options: Options, result: coord.ConfigChange[Any]) -> None:
+    """Print the fields that have changed, without their values, which would end up in the logs of deployments."""
     if options.json:
-        output.as_json({"revision": result.revision, "changed": [each.field for each in result.differences]})
-    else:
-        for each in result.differences:  # without values, which would end up in the logs of deployments
-            output.line(f"{'deleted' if each.after is None else 'changed'} {each.field}")
-        output.line(f"revision {result.revision}")
+        fields = [difference.field for difference in result.differences]
+        output.as_json({"revision": result.revision, "changed": fields})
+        return
+
+    for difference in result.differences:
+        verb = "deleted" if difference.after is None else "changed"
+        output.line(f"{verb} {difference.field}")
+    output.line(f"revision {result.revision}")
 
 
 def _document(entry: HistoryEntry) -> dict[str, Any]:
@@ -270,12 +312,14 @@ def _fields(texts: Mapping[str, str]) -> None:
 
 def _differences(as_json: bool, differences: Sequence[ConfigDifference]) -> None:
     if as_json:
-        output.as_json({"differences": [asdict(each) for each in differences]})
+        output.as_json({"differences": [asdict(difference) for difference in differences]})
         return
-    for each in differences:
-        for sign, text in (("-", each.before), ("+", each.after)):
-            if text is not None:
-                output.line(f"{sign}{each.field}={_shown(text)}")
+
+    for difference in differences:
+        if difference.before is not None:
+            output.line(f"-{difference.field}={_shown(difference.before)}")
+        if difference.after is not None:
+            output.line(f"+{difference.field}={_shown(difference.after)}")
 
 
 def _shown(text: str) -> str:

@@ -24,26 +24,40 @@ def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
     Raises:
         ConfigInvalid: If a value is not UTF-8.
     """
-    tree: dict[str, Any] = {}
-    for path, text in sorted(texts.items(), key=lambda item: item[0].split("/")):
-        if re.search("[\ud800-\udfff]", text):
-            raise ConfigInvalid(f"{path} is not UTF-8 text and cannot be exported")
-        # A path cannot be nested under a field that has its own value.
-        *parents, name = [path] if any(parent in texts for parent in parent_paths(path)) else path.split("/")
-        node = tree
-        for parent in parents:
-            node = node.setdefault(parent, {})
-        node[name] = _typed(text, file_format)
+    tree = _tree(texts, file_format)
     if file_format == "toml":
         return "\n".join(_toml_lines(tree, ())).lstrip()
     if file_format == "json":
         return json.dumps(tree, indent=2, ensure_ascii=False)
+
     import yaml
 
     # With allow_unicode, PyYAML does not read its own output back correctly if it contains U+0085.
     allow_unicode = not any("\x85" in path + text for path, text in texts.items())
     # The order of the keys within a value is part of its stored text.
     return yaml.safe_dump(tree, allow_unicode=allow_unicode, sort_keys=False).removesuffix("\n")
+
+
+def _tree(texts: Mapping[str, str], file_format: FileFormat) -> dict[str, Any]:
+    """Nest the values by the segments of their paths."""
+    tree: dict[str, Any] = {}
+    for path in sorted(texts, key=lambda path: path.split("/")):
+        text = texts[path]
+        if re.search("[\ud800-\udfff]", text):  # surrogates stand for bytes that are not UTF-8
+            raise ConfigInvalid(f"{path} is not UTF-8 text and cannot be exported")
+
+        # A path cannot be nested under a field that has its own value.
+        if any(parent in texts for parent in parent_paths(path)):
+            segments = [path]
+        else:
+            segments = path.split("/")
+
+        *parents, name = segments
+        node = tree
+        for parent in parents:
+            node = node.setdefault(parent, {})
+        node[name] = _typed(text, file_format)
+    return tree
 
 
 def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str = "") -> dict[str, str]:
@@ -58,10 +72,12 @@ def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str
     for name, value in document.items():
         if not isinstance(name, str) or not all(name.split("/")):
             raise ConfigInvalid(f"invalid field name {name!r}; in YAML, quote names such as 'on' and '1'")
+
         path = prefix + name
         if _is_section(value) and not isinstance(json_or_text(stored.get(path, "")), dict):
             texts |= texts_of(value, stored, f"{path}/")
             continue
+
         try:
             texts[path] = _text(value)
         except (TypeError, ValueError) as error:
@@ -73,9 +89,11 @@ def text_at(texts: Mapping[str, str], path: str) -> str | None:
     """Return the stored value of a field, which may be an entry of a JSON object, or None if there is none."""
     if path in texts:
         return texts[path]
-    parent = next((each for each in parent_paths(path) if each in texts), None)
+
+    parent = next((candidate for candidate in parent_paths(path) if candidate in texts), None)
     if parent is None:
         return None
+
     value = json_or_text(texts[parent])
     for name in path.removeprefix(parent + "/").split("/"):
         if not isinstance(value, dict) or name not in value:
@@ -85,13 +103,12 @@ def text_at(texts: Mapping[str, str], path: str) -> str | None:
 
 
 def _text(value: object) -> str:
+    """Return the text to store for a value."""
     if isinstance(value, (date, time)):
         return value.isoformat()
-    return (
-        value
-        if isinstance(value, str)
-        else json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    )
+    if isinstance(value, str):
+        return value
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def _is_section(value: object) -> bool:
@@ -104,25 +121,36 @@ def _is_section(value: object) -> bool:
 def _typed(text: str, file_format: FileFormat) -> object:
     """Return the JSON value of a text if applying it stores exactly this text; otherwise return the text."""
     value = json_or_text(text)
-    flat = all(isinstance(each, (str, int, float)) for each in (value if isinstance(value, list) else [value]))
-    if isinstance(value, str) or _is_section(value) or (file_format == "toml" and not flat):
+    if isinstance(value, str) or _is_section(value):
         return text
-    return value if json.dumps(value, ensure_ascii=False, separators=(",", ":")) == text else text
+
+    # `_toml_value` writes JSON, whose nulls and objects are not TOML. So only scalars and flat lists qualify.
+    elements = value if isinstance(value, list) else [value]
+    if file_format == "toml" and not all(isinstance(element, (str, int, float)) for element in elements):
+        return text
+
+    stored_again = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return value if stored_again == text else text
 
 
 def _toml_lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
+    """Yield a table and then its subtables, because in TOML a value belongs to the last header before it."""
     if path:
         yield f"\n[{'.'.join(map(_toml_key, path))}]"
-    yield from (
-        f"{_toml_key(name)} = {_toml_value(value)}" for name, value in table.items() if not isinstance(value, dict)
-    )
+
+    for name, value in table.items():
+        if not isinstance(value, dict):
+            yield f"{_toml_key(name)} = {_toml_value(value)}"
+
     for name, value in table.items():
         if isinstance(value, dict):
             yield from _toml_lines(value, (*path, name))
 
 
 def _toml_key(name: str) -> str:
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _toml_value(name)
+    if re.fullmatch(r"[A-Za-z0-9_-]+", name):
+        return name
+    return _toml_value(name)
 
 
 def _toml_value(value: object) -> str:

@@ -25,24 +25,29 @@ Reports = Mapping[bytes, ProcessStatus]
 
 def show(status: ConfigStatus, *, as_json: bool) -> None:
     """Print the report of each process."""
-    states = [(each, each.state(status.revision)) for each in status.processes]
+    states = [(process, process.state(status.revision)) for process in status.processes]
     if as_json:
-        processes = [asdict(each) | {"state": state} for each, state in states]
+        processes = [asdict(process) | {"state": state} for process, state in states]
         output.as_json({"revision": status.revision, "processes": processes})
         return
-    rows = ((each.name, _revision(each, status.revision), state, _detail(each)) for each, state in states)
+
+    rows = ((process.name, _revision(process, status.revision), state, _detail(process)) for process, state in states)
     output.table(("PROCESS", "REVISION", "STATE", "DETAIL"), rows)
 
 
 def _revision(process: ProcessStatus, latest: int) -> str:
     """Name the change that a process uses. Its own revision is the store's, and differs between equal processes."""
-    return str(latest or "-") if process.revision >= latest else "earlier"
+    if process.revision < latest:
+        return "earlier"
+    return str(latest or "-")
 
 
 def _detail(process: ProcessStatus) -> str:
     if process.rejected:
         return process.error
-    return f"keeps lost fields: {', '.join(process.kept)}" if process.kept else ""
+    if process.kept:
+        return f"keeps lost fields: {', '.join(process.kept)}"
+    return ""
 
 
 def read_reports(config: coord.Config) -> Reports:
@@ -84,26 +89,34 @@ class Confirmations:
         """Record the current reports. A process that has responded may exit afterwards."""
         for key, report in reports.items():
             state = report.state(self._revision)
-            if self._states.get(key) in ("pending", "gone") or (key not in self._states and state == "rejected"):
-                self.reports[key], self._states[key] = report, state
+            is_awaited = self._states.get(key) in ("pending", "gone")
+            is_new_rejection = key not in self._states and state == "rejected"
+            if is_awaited or is_new_rejection:
+                self.reports[key] = report
+                self._states[key] = state
+
         for key in self._states.keys() - reports.keys():
             if self._states[key] == "pending":
                 self._states[key] = "gone"
 
     def having(self, state: str) -> list[ProcessStatus]:
         """Return the processes that are "applied", "rejected", "pending" or "gone"."""
-        return [each for key, each in self.reports.items() if self._states[key] == state]
+        return [report for key, report in self.reports.items() if self._states[key] == state]
 
     def problems(self) -> Iterator[str]:
         """Yield the reasons why the change is not confirmed."""
         if not self.reports:
             yield "no running process reports on this configuration"
+
         rejecting = self.having("rejected")
-        for error in sorted({each.error for each in rejecting}):
-            yield f"rejected by {describe_processes([each.name for each in rejecting if each.error == error])}: {error}"
-        for state, text in (("gone", "disappeared without confirming:"), ("pending", "timed out waiting for")):
-            if names := [each.name for each in self.having(state)]:
-                yield f"{text} {describe_processes(names)}"
+        for error in sorted({process.error for process in rejecting}):
+            names = [process.name for process in rejecting if process.error == error]
+            yield f"rejected by {describe_processes(names)}: {error}"
+
+        if gone := [process.name for process in self.having("gone")]:
+            yield f"disappeared without confirming: {describe_processes(gone)}"
+        if pending := [process.name for process in self.having("pending")]:
+            yield f"timed out waiting for {describe_processes(pending)}"
 
 
 def wait_until_applied(
@@ -119,6 +132,7 @@ def wait_until_applied(
     else:
         problems = list(confirmations.problems())
         _summarize(confirmations, paths, unknown)
+
     if problems:
         for line in (*problems, f"the change was stored nevertheless, as revision {revision}"):
             output.problem(f"coord config: {line}")
@@ -126,15 +140,19 @@ def wait_until_applied(
 
 
 def _summarize(confirmations: Confirmations, paths: Collection[str], unknown: Collection[str]) -> None:
+    """Print the fields that no process knows and, if there are other fields, how many processes have applied them."""
     for path in unknown:
         output.problem(f"coord config: {path} has no effect on the running processes")
+
     if confirmations.reports and len(unknown) < len(paths):
-        applied, total = len(confirmations.having("applied")), len(confirmations.reports)
+        applied = len(confirmations.having("applied"))
+        total = len(confirmations.reports)
         subject = "the other fields were " if unknown else ""
         output.problem(f"coord config: {subject}applied by {applied} of {total} running processes")
 
 
 def _poll(confirmations: Confirmations, config: coord.Config, timeout: float) -> None:
+    """Read the reports until no process is pending or the time is up. A terminal shows a progress bar."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress
 

@@ -33,6 +33,7 @@ def new(options: Options, size: int, v3: bool) -> None:
 
     token = secrets.token_hex(16)
     endpoints = options.endpoints or DEFAULT_CLIENT_URL
+
     if v3:
         with replace(options, endpoints=endpoints, namespace="").connect() as client:
             client.put(f"{REGISTRY}/{token}/{SIZE}", str(size))
@@ -47,12 +48,16 @@ def _v2_service(options: Options, endpoints: str, directory: str) -> Discovery:
     """Return the settings for the directory of a token at the first endpoint."""
     credentials = options.credentials
     user, password = credentials.login
-    target = parse(credentials.secure(endpoints)[0])
+
+    secured_endpoints, _ = credentials.secure(endpoints)
+    target = parse(secured_endpoints)
     address, secure = target.endpoints[0]
     if address.startswith("unix:"):
         raise UsageError("a discovery URL needs an endpoint with a host and a port")
+
+    scheme = "https" if secure else "http"
     return Discovery(
-        url=f"{'https' if secure else 'http'}://{address}/v2/keys{directory}",
+        url=f"{scheme}://{address}/v2/keys{directory}",
         cacert=credentials.cacert or "",
         cert=credentials.cert or "",
         key=credentials.key or "",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from dataclasses import asdict
 
 import click
@@ -32,11 +33,13 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
     """
     client = options.connect()
     drain = client.drains(service).add(instance, reason=reason, duration=duration)
-    addresses = [each.address for each in client.instances(service) if drain.covers(each)]
+    addresses = [registered.address for registered in client.instances(service) if drain.covers(registered)]
+
     if options.json:
         output.as_json({"drain": asdict(drain), "addresses": addresses})
     elif addresses:
         output.line(f"drained {', '.join(addresses)}")
+
     if not addresses:
         output.problem("coord drain: no registered instance matches; the drain applies to any that registers later")
         output.problem("coord drain: instances registered with --layout go, traefik or skydns cannot be drained")
@@ -59,11 +62,12 @@ def remove(options: Options, service: str, instance: str | None) -> None:
 def list_drains(options: Options, service: str) -> None:
     """List the drains."""
     client = options.connect()
-    services = (service,) if service else client.inventory(locks=False).services
-    drains = [drain for name in services for drain in client.drains(name).list()]
-    output.records(
-        options.json,
-        "drains",
-        [asdict(drain) | ({} if options.json else {"instance": drain.instance or "(all)"}) for drain in drains],
-        ("service", "instance", "since", "until", "by", "reason"),
-    )
+    services: Sequence[str] = [service]
+    if not service:
+        services = client.inventory(locks=False).services
+
+    rows = [asdict(drain) for name in services for drain in client.drains(name).list()]
+    if not options.json:
+        for row in rows:
+            row["instance"] = row["instance"] or "(all)"
+    output.records(options.json, "drains", rows, ("service", "instance", "since", "until", "by", "reason"))

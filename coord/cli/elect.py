@@ -35,6 +35,7 @@ def elect(options: Options, name: str, value: str | None, listen: bool, ttl: flo
     """
     if listen and value is not None:
         raise click.UsageError("--listen takes no value")
+
     with exit_on_signals(), options.connect() as client:
         client.get(name)  # fails if there is no server, instead of waiting for leadership forever
         election = client.election(name, ttl=ttl)
@@ -49,6 +50,7 @@ def _follow(options: Options, election: Election) -> None:
 
 
 def _lead(options: Options, election: Election, value: str | None, timeout: float | None) -> int:
+    """Campaign, and lead until interrupted or until leadership is lost. Return the exit status."""
     try:
         with election.lead(value, timeout=timeout) as guard:
             _show(options, election.leader())
@@ -63,9 +65,18 @@ def _lead(options: Options, election: Election, value: str | None, timeout: floa
 
 
 def _show(options: Options, leader: Leader | None) -> None:
-    items = (
-        [] if leader is None else [KeyValue(leader.key, leader.value, leader.term, leader.revision, 0, leader.lease)]
-    )
+    """Print the key and the value of the leader, as `coord get` would."""
+    items = []
+    if leader is not None:
+        item = KeyValue(
+            key=leader.key,
+            value=leader.value,
+            create_revision=leader.term,
+            mod_revision=leader.revision,
+            lease=leader.lease,
+        )
+        items.append(item)
+
     if options.json:
         output.as_json({"kvs": [output.key_value(item) for item in items], "count": len(items)})
         return

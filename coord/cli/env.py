@@ -36,6 +36,7 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
         if restart:
             sys.exit(_run(command, config))
         os.environ.update(_variables(config))
+
     sys.exit(commands.replace_process(list(command)))
 
 
@@ -49,9 +50,12 @@ def _variables(config: RawConfig) -> dict[str, str]:
 
 def _run(command: Sequence[str], config: RawConfig) -> int:
     """Run the command, restarting it when the variables change, and return its exit code."""
-    variables, changed, signals = _variables(config), False, processes.Signals()
+    variables = _variables(config)
+    changed = False
+    signals = processes.Signals()
 
     def signal_to_send() -> signal.Signals | None:
+        """Ask for SIGTERM once, when the variables have changed."""
         nonlocal changed
         if changed or signals.stopping or _variables(config) == variables:
             return None
@@ -63,4 +67,6 @@ def _run(command: Sequence[str], config: RawConfig) -> int:
             code = processes.run(command, environment=variables, signal_to_send=signal_to_send, signals=signals)
             if signals.stopping or not changed:
                 return code
-            variables, changed = _variables(config), False
+
+            variables = _variables(config)
+            changed = False

@@ -18,8 +18,9 @@ from coord.errors import CheckFailed
 
 def health_check(http: str | None, tcp: str | None, command: str | None, timeout: float) -> Callable[[], None] | None:
     """Return the check that the options describe, or None if there is none."""
-    if sum(each is not None for each in (http, tcp, command)) > 1:
+    if sum(option is not None for option in (http, tcp, command)) > 1:
         raise click.UsageError("give only one of --check-http, --check-tcp and --check-cmd")
+
     if http is not None:
         with suppress(ValueError):
             url = urlsplit(http)
@@ -27,24 +28,33 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
                 return partial(_check_http, url, timeout)
         # The value is not quoted, because it may contain a password.
         raise click.BadParameter("it is not an http:// or https:// URL", param_hint="--check-http")
+
     if tcp is not None:
         with suppress(ValueError):
             address = urlsplit(f"//{tcp}")
             if address.hostname and address.port:
                 return partial(_check_tcp, address.hostname, address.port, timeout)
         raise click.BadParameter(f"{tcp!r} is not HOST:PORT", param_hint="--check-tcp")
-    return None if command is None else partial(_check_command, command, timeout)
+
+    if command is not None:
+        return partial(_check_command, command, timeout)
+    return None
 
 
 def _check_http(url: SplitResult, timeout: float) -> None:
     from http.client import HTTPConnection, HTTPSConnection  # unlike urllib, they use no proxy and follow no redirect
 
-    host = url.netloc.rpartition("@")[2]
-    target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="%/?:@!$&'()*+,;=[]")
+    _, _, host = url.netloc.rpartition("@")
+    target = url.path or "/"
+    if url.query:
+        target += f"?{url.query}"
+    target = quote(target, safe="%/?:@!$&'()*+,;=[]")
+
     headers = {"Accept": "*/*", "User-Agent": "coord"}
     if url.username or url.password:
         credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers["Authorization"] = f"Basic {b64encode(credentials).decode()}"
+
     connect = HTTPSConnection if url.scheme == "https" else HTTPConnection
     with closing(connect(host, timeout=timeout)) as connection:
         connection.request("GET", target, headers=headers)
@@ -64,5 +74,6 @@ def _check_command(command: str, timeout: float) -> None:
         except subprocess.TimeoutExpired:
             kill_tree(shell.pid)
             raise
+
     if code:
         raise CheckFailed(f"the check command exited with code {code}")

@@ -33,8 +33,11 @@ class _Moment(click.ParamType[float]):
             if re.match(r"\d{4}-", value):
                 return datetime.fromisoformat(value).timestamp()
             if ":" in value:
-                today = datetime.combine(date.today(), time_of_day.fromisoformat(value))
-                return (today if today.timestamp() <= time.time() else today - timedelta(days=1)).timestamp()
+                # A time of day that is still to come means yesterday.
+                moment = datetime.combine(date.today(), time_of_day.fromisoformat(value))
+                if moment.timestamp() > time.time():
+                    moment -= timedelta(days=1)
+                return moment.timestamp()
             return time.time() - DURATION.convert(value, param, ctx)
         except (ValueError, OverflowError, click.BadParameter):
             self.fail(f"{value!r} is not a duration or a time, such as 1h, 03:12 or 2026-01-31T03:12", param, ctx)
@@ -66,19 +69,28 @@ def history(
         raise click.UsageError("--follow cannot be combined with --until")
     if since is not None and until is not None and since > until:
         raise click.UsageError(f"--until ({format_time(until)}) is before --since ({format_time(since)})")
+
     client = options.connect()
-    found = _replay(client, name, until if since is None else since, everything=everything)
-    selected = found.select(since=since, until=until)
-    _print_coverage(found, selected)
+    back_to = until if since is None else since
+    replayed = _replay(client, name, back_to, everything=everything)
+
+    selected = replayed.select(since=since, until=until)
+    _print_coverage(replayed, selected)
     _print_history(options, selected, text)
-    for part in client.follow_history(name, after=found.revision) if follow else ():
-        if (selected := part.select(text=text)).events:
-            _print_events(options, selected, {}, arrived=time.time())
+    if not follow:
+        return
+
+    for part in client.follow_history(name, after=replayed.revision):
+        selected = part.select(text=text)
+        if selected.events:
+            _print_events(options, selected, endings={}, arrived=time.time())
 
 
 def _replay(client: Client, name: str | None, back_to: float | None, *, everything: bool) -> EventHistory:
+    """Read the history, and show the progress on a terminal."""
     if everything and not _is_bundled(client):
         output.problem("Warning: etcd delays all writes while it replays old revisions.")
+
     try:
         max_revisions = None if everything else coord.DEFAULT
         return client.history(name, max_revisions=max_revisions, back_to=back_to, on_progress=_show_progress)
@@ -104,7 +116,12 @@ def _overwrite_line(text: str) -> None:
 
 
 def _print_coverage(history: EventHistory, selected: EventHistory) -> None:
-    output.problem(history.describe_start() + (" --all goes further back." if history.begins == "limit" else ""))
+    """Say where the history begins, and what it may lack."""
+    start = history.describe_start()
+    if history.begins == "limit":
+        start += " --all goes further back."
+    output.problem(start)
+
     if not history.complete:
         output.problem("It may be incomplete, because this user may not read all keys that concern this name.")
     if _count_undated(history) > _count_undated(selected):
@@ -112,11 +129,14 @@ def _print_coverage(history: EventHistory, selected: EventHistory) -> None:
 
 
 def _count_undated(history: EventHistory) -> int:
-    return sum(each.server_time is None for each in history.events)
+    return sum(event.server_time is None for event in history.events)
 
 
 def _print_history(options: Options, history: EventHistory, text: str) -> None:
-    endings = {each.ended: each for each in history.tenures() if each.ended and each.ended.action != "gap"}
+    """Print the events that mention `text`."""
+    # Find the tenures before filtering, which may drop the event that began one.
+    endings = {tenure.ended: tenure for tenure in history.tenures() if tenure.ended and tenure.ended.action != "gap"}
+
     selected = history.select(text=text)
     if not options.json and not selected.events:
         output.problem("No events. A name must match exactly; `coord history --grep TEXT` searches all names.")
@@ -126,26 +146,38 @@ def _print_history(options: Options, history: EventHistory, text: str) -> None:
 def _print_events(
     options: Options, history: EventHistory, endings: dict[HistoryEvent, Tenure], arrived: float | None = None
 ) -> None:
+    """Print events. `endings` has the tenure that an event ends, and `arrived` is when the watch delivered them."""
     if options.json:
+        events = [event._asdict() for event in history.events]
+        if arrived:
+            events = [event | {"arrived": arrived} for event in events]
         names = ("first_revision", "revision", "begins", "complete", "has_times", "first_time")
-        events = [each._asdict() | ({"arrived": arrived} if arrived else {}) for each in history.events]
         output.as_json({name: getattr(history, name) for name in names} | {"events": events})
         return
-    times = [each.describe_time() or "-" for each in history.events]
-    width = max(map(len, times), default=0)
+
+    times = [event.describe_time() or "-" for event in history.events]
+    time_width = max(map(len, times), default=0)
+    revision_width = len(str(history.revision))
+
     for event, when in zip(history.events, times, strict=True):
         message = event.message + _remark(event, endings.get(event))
         if arrived and event.server_time is None:
             message += f" [arrived {format_time(arrived)}]"
-        output.line(f"{event.revision:>{len(str(history.revision))}}  {when:<{width}}  {message}")
+        output.line(f"{event.revision:>{revision_width}}  {when:<{time_width}}  {message}")
 
 
 def _remark(event: HistoryEvent, ended: Tenure | None) -> str:
+    """Return what follows an event's message: its detail, its fencing token, or the length of the tenure it ends."""
     if event.detail:
         return f" [{event.detail}]"
     if event.action in ("acquired", "holding", "adopted"):
         return f" [fencing token {event.fence}]"
+
+    # "holding" means that the tenure began before the history does, so its length is unknown.
     if ended is None or ended.acquired is None or ended.acquired.action == "holding":
         return ""
-    began, end = ended.acquired.server_time, event.server_time
-    return f" [after {end - began:.1f} s]" if began and end and began <= end else ""
+    began = ended.acquired.server_time
+    end = event.server_time
+    if began and end and began <= end:
+        return f" [after {end - began:.1f} s]"
+    return ""

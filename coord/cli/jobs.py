@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -24,21 +24,26 @@ _name_argument = click.argument("name", help="Name of the job.")
 def list_jobs(options: Options) -> None:
     """List the jobs with their last and next runs."""
     client = options.connect()
-    jobs = [client.periodic_job(name).status(1) for name in client.inventory(locks=False).jobs]
-    rows = [
-        {
-            "name": job.name,
-            "schedule": job.schedule,
-            "paused": job.paused,
-            "processes": len(job.processes),
-            "last_run": job.runs[0].began if job.runs else None,
-            "outcome": job.runs[0].outcome.value if job.runs else None,
-            "next_run": job.next_run,
-        }
-        for job in jobs
-    ]
+    rows = [_summary(client.periodic_job(name)) for name in client.inventory(locks=False).jobs]
     columns = ("name", "schedule", "paused", "processes", "last_run", "outcome", "next_run")
     output.records(options.json, "jobs", rows, columns)
+
+
+def _summary(job: PeriodicJob) -> dict[str, Any]:
+    status = job.status(1)
+    row = {
+        "name": status.name,
+        "schedule": status.schedule,
+        "paused": status.paused,
+        "processes": len(status.processes),
+        "last_run": None,
+        "outcome": None,
+        "next_run": status.next_run,
+    }
+    if status.runs:
+        last = status.runs[0]
+        row |= {"last_run": last.began, "outcome": last.outcome.value}
+    return row
 
 
 @app.command(example="coord jobs history cleanup --limit 5")
@@ -89,6 +94,7 @@ def run(options: Options, name: str) -> None:
 
 
 def _job(options: Options, name: str) -> PeriodicJob:
+    """Return the job with this name, or exit with status 1 if there is none."""
     client = options.connect()
     if name not in client.inventory(locks=False).jobs:
         output.problem(f"coord jobs: no job is named {name!r}; see coord jobs list")

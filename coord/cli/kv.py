@@ -55,6 +55,7 @@ def get(
         **selection,
     )
     result = options.connect().read(request)
+
     if options.json:
         output.as_json(_range_document(result))
     elif request.count_only:
@@ -79,15 +80,31 @@ def put(
     options: Options, key: str, value: str | None, lease: str, prev_kv: bool, ignore_value: bool, ignore_lease: bool
 ) -> None:
     """Write a key."""
-    data = b"" if ignore_value else (read_stdin("coord put") if value is None else os.fsencode(value))
-    request = ops.Put(span(key)[0], data, _lease(lease), prev_kv, ignore_value, ignore_lease)
+    if ignore_value:
+        data = b""
+    elif value is None:
+        data = read_stdin("coord put")
+    else:
+        data = os.fsencode(value)
+
+    encoded_key, _ = span(key)
+    request = ops.Put(
+        key=encoded_key,
+        value=data,
+        lease=_lease(lease),
+        previous=prev_kv,
+        ignore_value=ignore_value,
+        ignore_lease=ignore_lease,
+    )
     result = options.connect().write(request)
+
     if options.json:
         document: dict[str, Any] = {"header": output.header(result.header)}
         if result.previous is not None:
             document["prev_kv"] = output.key_value(result.previous)
         output.as_json(document)
         return
+
     output.line("OK")
     if result.previous is not None:
         output.pair(result.previous)
@@ -106,12 +123,14 @@ def delete(options: Options, key: str, range_end: str | None, prefix: bool, from
     Prints the number of deleted keys.
     """
     result = options.connect().delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=prev_kv)
+
     if options.json:
         document: dict[str, Any] = {"header": output.header(result.header), "deleted": result.deleted}
         if result.previous:
             document["prev_kvs"] = [output.key_value(item) for item in result.previous]
         output.as_json(document)
         return
+
     output.line(str(result.deleted))
     for item in result.previous:
         output.pair(item)
@@ -124,9 +143,12 @@ class _Watch(Command):
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        before = args[: args.index("--")] if "--" in args else []
+        before_separator = []
+        if "--" in args:
+            before_separator = args[: args.index("--")]
+
         rest = super().parse_args(ctx, args)
-        if ctx.params.get("key") in before:
+        if ctx.params.get("key") in before_separator:  # `coord watch -- -key` remains valid
             raise click.UsageError(
                 "coord watch does not run commands; read its output instead, with -w json in scripts"
             )
@@ -155,6 +177,7 @@ def watch(options: Options, key: str, range_end: str | None, prefix: bool, rev: 
             if options.json:
                 output.as_json(output.watch_batch(batch))
                 continue
+
             if batch.resync:
                 output.problem("coord: some events were compacted; this is the current state")
                 for item in batch.items:
@@ -182,6 +205,7 @@ def _range_document(result: RangeResult) -> dict[str, Any]:
 
 
 def _choice(choices: dict[str, Any], word: str, option: str) -> Any:
+    """Return the value for the word of an option. A choice in upper case may be written in any case."""
     value = choices.get(word.upper(), choices.get(word))
     if value is None:
         names = ", ".join(name for name in choices if name)

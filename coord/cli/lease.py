@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from coord.cli import output
@@ -16,16 +18,22 @@ app = Group(help="List and revoke leases.")
 def list_leases(options: Options) -> None:
     """List all leases with their remaining time and their keys."""
     client = options.connect()
-    leases = [client.lease.time_to_live(each, keys=True) for each in sorted(client.lease.list())]
-    rows = [
-        (f"{each.id:x}", each.remaining, [key.decode("utf-8", "backslashreplace") for key in each.keys])
-        for each in leases
-        if each.exists
+    leases = [client.lease.time_to_live(lease_id, keys=True) for lease_id in sorted(client.lease.list())]
+    rows: list[dict[str, Any]] = [
+        {
+            "id": f"{lease.id:x}",
+            "remaining": lease.remaining,
+            "keys": [key.decode("utf-8", "backslashreplace") for key in lease.keys],
+        }
+        for lease in leases
+        if lease.exists
     ]
+
     if options.json:
-        output.as_json({"leases": [dict(zip(("id", "remaining", "keys"), row, strict=True)) for row in rows]})
+        output.as_json({"leases": rows})
     else:
-        output.table(("ID", "REMAINING", "KEYS"), ((name, f"{left}s", " ".join(keys)) for name, left, keys in rows))
+        cells = ((row["id"], f"{row['remaining']}s", " ".join(row["keys"])) for row in rows)
+        output.table(("ID", "REMAINING", "KEYS"), cells)
 
 
 @app.command(example="coord lease revoke 694d77aa9e38260f")
@@ -37,5 +45,6 @@ def revoke(options: Options, lease: str) -> None:
         number = int(lease, 16)
     except ValueError:
         raise click.UsageError(f"{lease!r} is not a hexadecimal number") from None
+
     options.connect().lease.revoke(number, record=True)
     output.line(f"lease {number:x} revoked")

@@ -20,13 +20,17 @@ app = Group(help="Show or stop the local server of this user.")
 def status(options: Options) -> None:
     """Show the state of the local server without starting it. Exit status 1 if it is not running."""
     state = LocalServer().status()
+
     if options.json:
-        output.as_json(asdict(state) | {"directory": str(state.directory), "pid": state.pid if state.running else 0})
+        pid = state.pid if state.running else 0
+        output.as_json(asdict(state) | {"directory": str(state.directory), "pid": pid})
     else:
-        row: dict[str, object] = {"directory": state.directory, "running": state.running}
-        details = {"pid": state.pid, "version": state.version, "since": state.started}
-        row |= details if state.running else dict.fromkeys(details)
-        output.records(False, "", [row], list(row))
+        details: dict[str, object] = {"pid": state.pid, "version": state.version, "since": state.started}
+        if not state.running:
+            details = dict.fromkeys(details)  # empty cells
+        row = {"directory": state.directory, "running": state.running, **details}
+        output.records(as_document=False, name="", rows=[row], columns=list(row))
+
     sys.exit(0 if state.running else 1)
 
 
@@ -34,4 +38,5 @@ def status(options: Options) -> None:
 @click.option("--timeout", type=DURATION, default="10s", help="Time to wait until it has stopped.")
 def stop(timeout: float) -> None:
     """Stop the local server. Its data is kept, and it restarts on the next use."""
-    output.line("stopped" if LocalServer().stop(timeout) else "not running")
+    was_running = LocalServer().stop(timeout)
+    output.line("stopped" if was_running else "not running")

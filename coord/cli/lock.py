@@ -58,21 +58,27 @@ def lock(
         words.pop(0)
     elif words and words[0].startswith("-"):
         raise click.UsageError(f"no such option: {words[0]}; if it belongs to a command, write -- before the command")
+
+    if no_wait:
+        timeout = 0
     with processes.exit_on_signals():
-        sys.exit(_locked(options, name, words, ttl, 0 if no_wait else timeout))
+        sys.exit(_locked(options, name, words, ttl=ttl, timeout=timeout))
 
 
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:
+    """Acquire the lock, and run the command or else wait until interrupted. Return the exit status."""
     with options.connect() as client:
         # The command briefly outlives this process, so only its supervisor knows when the lock may be released.
         client._backend.keeper.bound = not command
         wanted = client.lock(name, ttl=ttl, timeout=timeout)
         client.get(name)  # fails if there is no server, instead of waiting for the lock forever
+
         try:
             guard = wanted.acquire()
         except LockTimeout as late:
             output.problem(f"coord lock: {output.error_message(late)}")
             return NOT_ACQUIRED
+
         try:
             with guard:
                 if command:
@@ -85,10 +91,12 @@ def _locked(options: Options, name: str, command: Sequence[str], ttl: float, tim
 
 
 def _hold(options: Options, guard: Guard) -> None:
+    """Print the key of the lock, and wait. Raises `LockLost` when the lock is lost."""
     if options.json:
         output.as_json({"key": output.b64(guard.key), "rev": guard.fence, "lease": guard.lease})
     else:
         output.raw(guard.key)
+
     guard.lost.wait()
     guard.check()
 
@@ -106,16 +114,22 @@ def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
         left = guard.remaining()
         if left > ttl * _TERMINATE_SHARE:
             return None
+
         if not ending:
             output.problem(f"coord lock: cannot renew the lock, which expires in {left:.1f} s: stopping the command")
             ending = True
             return signal.SIGTERM
-        return KILL if left <= ttl * _KILL_SHARE else None
+        if left <= ttl * _KILL_SHARE:
+            return KILL
+        return None
 
-    names = {"ETCD_LOCK_KEY": os.fsdecode(guard.key), "ETCD_LOCK_REV": str(guard.fence)}
+    environment = {"ETCD_LOCK_KEY": os.fsdecode(guard.key), "ETCD_LOCK_REV": str(guard.fence)}
     if address.startswith("unix:"):
-        names["COORD_SUPERVISED_LEASE"] = f"{guard.lease} {address.removeprefix('unix:')}"
-    code = processes.run(command, environment=names, signal_to_send=signal_to_send)
+        environment["COORD_SUPERVISED_LEASE"] = f"{guard.lease} {address.removeprefix('unix:')}"
+
+    code = processes.run(command, environment=environment, signal_to_send=signal_to_send)
     if not ending:
         return code
-    raise guard._loss() if guard.cause else LockLost("the command was stopped before the lock was lost")
+    if guard.cause:
+        raise guard._loss()
+    raise LockLost("the command was stopped before the lock was lost")

@@ -22,63 +22,86 @@ if TYPE_CHECKING:
 def locks(options: Options, prefix: str) -> None:
     """List the holders and waiters of locks, and deadlocks."""
     client = options.connect()
-    graph, processes = client.lock_graph(prefix), client.processes()
+    graph = client.lock_graph(prefix)
+    processes = client.processes()
     if options.json:
         output.as_json(_document(graph))
         return
-    rows = [_row(lock, each, processes.get(each.lease)) for lock in graph.locks for each in lock.contenders]
-    label = ("label",) if any(row["label"] for row in rows) else ()
-    output.records(False, "locks", rows, ("name", "mode", "state", "owner", "since", *label))
+
+    rows = [
+        _row(lock, contender, processes.get(contender.lease)) for lock in graph.locks for contender in lock.contenders
+    ]
+    columns = ["name", "mode", "state", "owner", "since"]
+    if any(row["label"] for row in rows):
+        columns.append("label")
+    output.records(as_document=False, name="locks", rows=rows, columns=columns)
+
     for cycle in graph.cycles():
         output.line(f"deadlock: {'; '.join(map(str, cycle))}")
 
 
-def _row(lock: LockState, each: Contender, process: ProcessInfo | None) -> dict[str, Any]:
-    owner = str(each.owner) or f"lease {each.lease:x}"
+def _row(lock: LockState, contender: Contender, process: ProcessInfo | None) -> dict[str, Any]:
+    # A contender that stores its own value does not name its process, but its lease may.
+    owner = str(contender.owner) or f"lease {contender.lease:x}"
+    if process and not contender.owner.host:
+        owner += f" on {process}"
+
+    if not contender.holds:
+        state = "waits"
+    elif lock.is_election:
+        state = "leads"
+    else:
+        state = "holds"
+
     return {
         "name": lock.name,
-        "mode": "election" if lock.is_election else each.mode,
-        "state": ("leads" if lock.is_election else "holds") if each.holds else "waits",
-        "owner": f"{owner} on {process}" if process and not each.owner.host else owner,
-        "since": each.owner.since,
-        "label": each.owner.label,
+        "mode": "election" if lock.is_election else contender.mode,
+        "state": state,
+        "owner": owner,
+        "since": contender.owner.since,
+        "label": contender.owner.label,
     }
 
 
 def _document(graph: LockGraph) -> dict[str, Any]:
     return {
         "revision": graph.revision,
-        "locks": [
-            {
-                "name": lock.name,
-                "kind": lock.kind,
-                **({"permits": lock.permits} if lock.kind == "semaphore" else {}),
-                "contenders": [_contender(each) for each in lock.contenders],
-            }
-            for lock in graph.locks
-        ],
+        "locks": [_lock(lock) for lock in graph.locks],
         "cycles": [[_wait(wait) for wait in cycle] for cycle in graph.cycles()],
     }
 
 
-def _contender(each: Contender) -> dict[str, Any]:
-    return {
-        "mode": each.mode,
-        "holds": each.holds,
-        "host": each.owner.host,
-        "pid": each.owner.pid,
-        "task": each.owner.task,
-        "since": each.owner.since,
-        "label": each.owner.label,
-        **({"permits": each.permits} if each.permits else {}),
-        "key": output.b64(each.key),
-        "value": output.b64(each.owner.raw),
-        "create_revision": each.create_revision,
-        "lease": each.lease,
+def _lock(lock: LockState) -> dict[str, Any]:
+    document: dict[str, Any] = {"name": lock.name, "kind": lock.kind}
+    if lock.kind == "semaphore":
+        document["permits"] = lock.permits
+    document["contenders"] = [_contender(contender) for contender in lock.contenders]
+    return document
+
+
+def _contender(contender: Contender) -> dict[str, Any]:
+    owner = contender.owner
+    document: dict[str, Any] = {
+        "mode": contender.mode,
+        "holds": contender.holds,
+        "host": owner.host,
+        "pid": owner.pid,
+        "task": owner.task,
+        "since": owner.since,
+        "label": owner.label,
+    }
+    if contender.permits:
+        document["permits"] = contender.permits
+
+    return document | {
+        "key": output.b64(contender.key),
+        "value": output.b64(owner.raw),
+        "create_revision": contender.create_revision,
+        "lease": contender.lease,
     }
 
 
 def _wait(wait: LockWait) -> dict[str, Any]:
     from coord.recipes.locks.graph import who
 
-    return {"name": wait.name, "waiter": who(wait.waiter), "for": sorted({who(each) for each in wait.blockers})}
+    return {"name": wait.name, "waiter": who(wait.waiter), "for": sorted({who(blocker) for blocker in wait.blockers})}

@@ -86,16 +86,24 @@ def app(
     """Locks, service discovery and configuration on etcd, with a bundled server."""
     if endpoints == "":  # an unset shell variable must not select the local server
         raise click.BadParameter("it is empty", param_hint="--endpoints")
+
     given = {name: value for name, value in login.items() if value not in (None, False)}
     is_folder = (endpoints or "").startswith("file://")
     if is_folder and given.keys() - {"user", "password"}:
         raise click.UsageError("options for TLS cannot be used with file://, because the folder has the certificates")
-    credentials = replace(Credentials() if is_folder else Credentials.from_environment(), **given)
-    context.obj = Options(endpoints, write_out == "json", namespace, command_timeout, credentials)
+
+    defaults = Credentials() if is_folder else Credentials.from_environment()
+    context.obj = Options(
+        endpoints=endpoints,
+        json=write_out == "json",
+        namespace=namespace,
+        timeout=command_timeout,
+        credentials=replace(defaults, **given),
+    )
 
 
 _GLOBAL_WITH_VALUE = {
-    name for each in app.params if isinstance(each, click.Option) and not each.is_flag for name in each.opts
+    name for option in app.params if isinstance(option, click.Option) and not option.is_flag for name in option.opts
 }
 """Global options with a value. `reorder` accepts them anywhere on the command line."""
 
@@ -107,11 +115,13 @@ def main(argv: Sequence[str] | None = None) -> None:
         from coord.cli.server import run, server
 
         run(server, words[1:])
+
     warnings.showwarning = _show_warning
     logging.lastResort = _ShowLog(logging.WARNING)
     warnings.simplefilter("once", LocalServerNotice)
     # Although ERROR is its default, gRPC would otherwise print a line for each failed handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+
     app(reorder(words), prog_name="coord")
 
 
@@ -143,16 +153,23 @@ def reorder(words: Sequence[str]) -> list[str]:
     global_options: list[str] = []
     lock_options: list[str] = []
     rest: list[str] = []
-    arguments = 0
+    arguments = 0  # the words in `rest` that are not options
     position = 0
+
     while position < len(words):
         word = words[position]
         is_lock = rest[:1] == ["lock"]
-        if word == "--" or (is_lock and arguments == _LOCK_ARGUMENTS and not word.startswith("-")):
+        begins_command = is_lock and arguments == _LOCK_ARGUMENTS and not word.startswith("-")
+        if word == "--" or begins_command:
             break
+
+        # The value of an option is the next word, unless it follows "=".
         name, equals, _ = word.partition("=")
         takes_value = name in _GLOBAL_WITH_VALUE or (is_lock and name in _LOCK_WITH_VALUE)
-        end = position + (2 if takes_value and not equals else 1)
+        end = position + 1
+        if takes_value and not equals:
+            end += 1
+
         if name in _GLOBAL_WITH_VALUE:
             global_options += words[position:end]
         elif word.removesuffix("=true") == SKIP_VERIFY:
@@ -160,10 +177,13 @@ def reorder(words: Sequence[str]) -> list[str]:
         elif is_lock and name in _LOCK_OPTIONS:
             lock_options += words[position:end]
         else:
-            arguments += not word.startswith("-")
             rest.append(word)
+            if not word.startswith("-"):
+                arguments += 1
         position = end
-    return [*global_options, *rest[:1], *lock_options, *rest[1:], *words[position:]]
+
+    subcommand = rest[:1]
+    return [*global_options, *subcommand, *lock_options, *rest[1:], *words[position:]]
 
 
 if __name__ == "__main__":

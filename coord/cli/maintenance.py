@@ -31,7 +31,7 @@ def disarm(options: Options) -> None:
 
 
 def _show(options: Options, alarms: Sequence[Alarm]) -> None:
-    rows = [{"member": f"{each.member_id:x}", "alarm": each.kind} for each in alarms]
+    rows = [{"member": f"{alarm.member_id:x}", "alarm": alarm.kind} for alarm in alarms]
     output.records(options.json, "alarms", rows, ("member", "alarm"))
 
 
@@ -44,7 +44,8 @@ def compact(options: Options, revision: int, physical: bool) -> None:
 
     `coord status` shows the current revision.
     """
-    options.connect().compact(revision, physical=physical, timeout=None if physical else options.timeout)
+    timeout = None if physical else options.timeout
+    options.connect().compact(revision, physical=physical, timeout=timeout)
     output.line(f"compacted revision {revision}")
 
 
@@ -56,9 +57,14 @@ def defrag(options: Options, cluster: bool) -> None:
 
     An etcd member serves no requests meanwhile. Exit status 1 if it failed for one of them.
     """
-    failed = False
     client = options.connect()
-    endpoints = [url for each in client.members() for url in each.client_urls[:1]] if cluster else client.endpoints
+    endpoints: Sequence[str]
+    if cluster:
+        endpoints = [member.client_urls[0] for member in client.members() if member.client_urls]
+    else:
+        endpoints = client.endpoints
+
+    failed = False
     for endpoint in endpoints:
         try:
             before = client.status(endpoint).db_size  # unlike the defragmentation, this times out
@@ -69,4 +75,5 @@ def defrag(options: Options, cluster: bool) -> None:
             failed = True
         else:
             output.line(f"defragmented {endpoint} from {before / 1e6:.1f} MB to {after / 1e6:.1f} MB")
+
     sys.exit(1 if failed else 0)

@@ -37,6 +37,7 @@ def list_members(options: Options) -> None:
     client = options.connect()
     all_members = client.members()
     leader = client.status().leader
+
     if options.json:
         output.as_json({"members": [_document(member, leader) for member in all_members]})
         return
@@ -58,13 +59,17 @@ def add(options: Options, peer_url: tuple[str, ...], learner: bool, voter: bool)
     """
     if learner and voter:
         raise click.UsageError("--learner and --voter cannot be used together")
+
     with _client(options) as client:
         added = client.maintenance.add_member(peer_url, learner=not voter)
+
         all_members = client.members()
         initial_cluster = [f"{member.name or 'NAME'}={url}" for member in all_members for url in member.peer_urls]
-        output.line(f"added {added.id:x} as a {'voter' if voter else 'learner'}")
+        role = "voter" if voter else "learner"
+        output.line(f"added {added.id:x} as a {role}")
         output.line(f"start it with --initial-cluster={','.join(initial_cluster)} --initial-cluster-state=existing")
         output.line("with --join or a server.yaml from `coord cluster`, the bundled server needs neither flag")
+
         if learner:
             output.line(f"when it has caught up, promote it with: coord member promote {added.id:x}")
         elif not voter:
@@ -152,7 +157,13 @@ def _id(text: str) -> int:
 
 
 def _row(member: ClusterMember, leader: int) -> tuple[str, ...]:
-    role = "learner" if member.learner else "leader" if member.id == leader else "voter"
+    if member.learner:
+        role = "learner"
+    elif member.id == leader:
+        role = "leader"
+    else:
+        role = "voter"
+
     name = member.name or "(not started)"
     return f"{member.id:x}", role, name, ",".join(member.peer_urls), ",".join(member.client_urls)
 

@@ -24,6 +24,7 @@ def list_objects(options: Options) -> None:
     if options.json:
         output.as_json({"revision": inventory.revision, "complete": inventory.complete, **names})
         return
+
     output.table(("KIND", "NAME"), ((kind.removesuffix("s"), name) for kind in KINDS for name in names[kind]))
     if not inventory.complete:
         output.problem("coord list: the store is too large to find all locks and elections; use coord locks PREFIX")
@@ -44,9 +45,15 @@ def doctor(options: Options) -> None:
     else:
         for finding in findings:
             subject = f"{finding.kind} {finding.name}".strip()
-            output.line(
-                f"{finding.severity}: {subject}: {finding.message}" + f": {finding.error}" * bool(finding.error)
-            )
+            summary = f"{finding.severity}: {subject}: {finding.message}"
+            if finding.error:
+                summary += f": {finding.error}"
+            output.line(summary)
             output.line(f"  {finding.advice}")
+
     severities = {finding.severity for finding in findings}
-    sys.exit(1 if "error" in severities else WARNINGS_ONLY if "warning" in severities else 0)
+    if "error" in severities:
+        sys.exit(1)
+    if "warning" in severities:
+        sys.exit(WARNINGS_ONLY)
+    sys.exit(0)

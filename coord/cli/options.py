@@ -56,12 +56,17 @@ class Options:
         from coord._client.local_server import check_allowed
 
         context = click.get_current_context()
-        if not self.endpoints:
+        if self.endpoints:
+            endpoints, tls = self.credentials.secure(self.endpoints)
+        else:
             check_allowed(by_default=context.find_root().invoked_subcommand not in OPERATOR_COMMANDS)
-        endpoints, tls = self.credentials.secure(self.endpoints) if self.endpoints else (None, None)
+            endpoints = None
+            tls = None
+
         user, password = self.credentials.login
         if user is not None and password is None and sys.stdin.isatty():
             password = click.prompt(f"Password of {user}", hide_input=True, err=True)
+
         client = coord.connect(
             endpoints, namespace=self.namespace, timeout=self.timeout, user=user, password=password, tls=tls
         )

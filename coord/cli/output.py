@@ -19,6 +19,7 @@ from coord.errors import CallTimeout, CoordError
 T = TypeVar("T")
 
 MAX_CELL = 120
+_MAX_TIMESTAMP = 2**33  # in the year 2242
 
 
 def line(text: str) -> None:
@@ -34,7 +35,7 @@ def verbatim(text: str) -> None:
 
 def problem(text: str) -> None:
     """Print a message to standard error, with control characters other than newlines escaped."""
-    sys.stderr.write("".join(printable(each) + "\n" for each in text.split("\n")))
+    sys.stderr.write("".join(printable(part) + "\n" for part in text.split("\n")))
     sys.stderr.flush()
 
 
@@ -61,16 +62,21 @@ def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
     from rich.cells import cell_len
     from rich.console import Console
 
-    # rich's own tables take half a millisecond for each row.
+    # Align the columns here, because rich's own tables take half a millisecond for each row.
     grid = [list(columns), *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip_longest(*grid, fillvalue="")]
-    heading, *lines = (
-        "  ".join(cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=False)).rstrip()
-        for row in grid
-    )
+
+    def aligned(row: list[str]) -> str:
+        padded = (cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=False))
+        return "  ".join(padded).rstrip()
+
+    heading, *lines = map(aligned, grid)
+
+    # rich knows whether the output supports bold text.
     console = Console()
     with console.capture() as bold:
         console.out(heading, style="bold", highlight=False, end="")
+
     for text in (bold.get(), *lines):
         verbatim(text)
 
@@ -98,20 +104,33 @@ def _cell(value: object) -> str:
         return "yes" if value else "no"
     if isinstance(value, float):
         return local_time(value)
-    text = "" if value is None else str(value)
-    return text if len(text) <= MAX_CELL else text[: MAX_CELL - 3] + "..."
+    if value is None:
+        return ""
+
+    text = str(value)
+    if len(text) <= MAX_CELL:
+        return text
+    return text[: MAX_CELL - len("...")] + "..."
 
 
 def local_time(timestamp: float) -> str:
     """Format a Unix time; return an empty string if it is unknown or implausible."""
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timestamp)) if 0 < timestamp < 2**33 else ""
+    if not 0 < timestamp < _MAX_TIMESTAMP:
+        return ""
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timestamp))
 
 
 def printable(text: str) -> str:
     """Escape control characters, so that stored text cannot manipulate the terminal."""
     if text.isprintable():
         return text
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+    return "".join(map(_escaped, text))
+
+
+def _escaped(character: str) -> str:
+    if character.isprintable():
+        return character
+    return ascii(character)[1:-1]  # without the quotes
 
 
 def as_json(document: dict[str, Any]) -> None:
@@ -151,7 +170,7 @@ def event(change: WatchEvent) -> dict[str, Any]:
     """Return an event in the JSON format of etcdctl."""
     document: dict[str, Any] = {}
     if change.kind is EventKind.DELETE:
-        document["type"] = 1
+        document["type"] = 1  # the number of DELETE in etcd's protocol
     document["kv"] = key_value(change.item)
     if change.previous is not None:
         document["prev_kv"] = key_value(change.previous)
@@ -162,7 +181,7 @@ def watch_batch(batch: WatchBatch) -> dict[str, Any]:
     """Return a batch in the JSON format of etcdctl. `Resync`, the state after a compaction, is a coord extension."""
     document: dict[str, Any] = {
         "Header": {"revision": batch.revision},
-        "Events": [event(each) for each in batch.events],
+        "Events": [event(change) for change in batch.events],
         "CompactRevision": 0,
         "Canceled": False,
         "Created": False,

@@ -26,15 +26,18 @@ class Command(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Also accept flags with a value, such as ``--prefix=true``, which etcd's documentation uses."""
+        # The words that replace each such spelling. "=false" becomes the opposite flag, or nothing if there is none.
         spellings: dict[str, list[str]] = {}
         for flag in self.params:
             if isinstance(flag, click.Option) and flag.is_flag and ctx.allow_interspersed_args:
                 spellings[f"{flag.opts[0]}=true"] = flag.opts[:1]
                 spellings[f"{flag.opts[0]}=false"] = flag.secondary_opts[:1]
+
         end = args.index("--") if "--" in args else len(args)
-        return super().parse_args(
-            ctx, [each for word in args[:end] for each in spellings.get(word, [word])] + args[end:]
-        )
+        words: list[str] = []
+        for word in args[:end]:
+            words += spellings.get(word, [word])
+        return super().parse_args(ctx, words + args[end:])
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         write_examples(formatter, [self.example])
@@ -49,11 +52,13 @@ class Group(click.Group):
         return list(self.commands)  # as defined, so that the common ones come first
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = [(name, command.get_short_help_str(limit=200)) for name, command in self.commands.items()]
         with formatter.section("Commands"):
-            formatter.write_dl([(name, each.get_short_help_str(limit=200)) for name, each in self.commands.items()])
+            formatter.write_dl(rows)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        write_examples(formatter, [each.example for each in self.commands.values() if isinstance(each, Command)])
+        examples = [command.example for command in self.commands.values() if isinstance(command, Command)]
+        write_examples(formatter, examples)
 
 
 def _has_default(option: click.Option) -> bool:
@@ -63,7 +68,8 @@ def _has_default(option: click.Option) -> bool:
 def write_examples(formatter: click.HelpFormatter, examples: Iterable[str]) -> None:
     """Write command lines without wrapping them, so that they can be copied."""
     lines = [line for example in examples for line in example.splitlines()]
-    with formatter.section("Examples" if len(lines) > 1 else "Example"):
+    title = "Examples" if len(lines) > 1 else "Example"
+    with formatter.section(title):
         formatter.write("".join(f"  {line}\n" for line in lines))
 
 
@@ -102,6 +108,7 @@ def confirm(question: str, *, yes: bool) -> None:
     """
     if yes:
         return
+
     question = output.printable(question)
     if not sys.stdin.isatty():
         raise click.UsageError(f"{question} Standard input is not a terminal; confirm with --yes.")

@@ -28,7 +28,8 @@ class Signals:
     def __call__(self, number: int, _frame: FrameType | None) -> None:
         """Record a signal."""
         self.pending.append(number)
-        self.stopping |= number != processes.HANGUP
+        if number != processes.HANGUP:
+            self.stopping = True
 
 
 def run(
@@ -60,6 +61,7 @@ def run(
                 if number == signal.SIGTERM:
                     before_sigterm()
                 child.send_signal(number)
+
             wanted = signal_to_send()
             if wanted is not None:
                 child.send_signal(wanted)
@@ -75,6 +77,7 @@ def handle_signals(
     replaced = {number: old for number, old in before.items() if old is not signal.SIG_IGN}
     for number in replaced:
         signal.signal(number, handler)
+
     try:
         yield
     finally:

@@ -48,11 +48,14 @@ def list_queues(options: Options) -> None:
 @click.pass_obj
 def put(options: Options, /, name: str, item: str | None, is_json: bool, **placement: Any) -> None:
     """Enqueue a job and print its ID."""
-    text = read_stdin("coord queue put").decode("utf-8", "surrogateescape") if item is None else item
+    if item is None:
+        item = read_stdin("coord queue put").decode("utf-8", "surrogateescape")
+
     try:
-        value = json.loads(text) if is_json else text
+        value = json.loads(item) if is_json else item
     except ValueError as error:
         raise click.BadParameter(f"it is not JSON: {error}", param_hint="ITEM") from None
+
     job_id = options.connect().queue(name).put(value, **placement)
     if options.json:
         output.as_json({"id": job_id})
@@ -90,12 +93,15 @@ def show(options: Options, name: str, job_id: str) -> None:
     if job is None:
         output.problem(f"coord queue: no such job: {job_id}; it may have been acknowledged or deleted")
         sys.exit(1)
+
     if options.json:
         output.as_json(_row(job))
         return
+
     output.line(f"state: {job.state.value}")
     output.line(f"attempts: {job.attempts}")
     output.line(f"payload: {as_text(job.value)}")
+
     for failure in job.failures:
         worker = describe_process(failure.host, failure.pid)
         output.line("")
@@ -113,12 +119,14 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
     """Requeue dead jobs. Exit status 1 if an id is not a dead job, or another job has its unique key."""
     if bool(ids) == everything:
         raise click.UsageError("give either job ids or --all")
+
     client = options.connect()
     queue = _queue(client, name)
     if everything:
         results = dict(output.progress(revive_all(client, name), "Retrying", queue.depth().dead))
     else:
         results = {job_id: queue.revive(job_id) for job_id in ids}
+
     _count(options, "retried", sum(results.values()))
     if missing := [job_id for job_id, revived in results.items() if not revived]:
         output.problem(f"coord queue: no such dead job, or its unique key is in use: {', '.join(missing)}")
@@ -132,10 +140,11 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
 def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
     """Delete waiting, delayed or dead jobs. Exit status 1 if one of them is running or does not exist."""
     queue = _queue(options.connect(), name)
-    kept = [job_id for job_id in ids if not queue.discard(job_id)]
-    _count(options, "discarded", len(ids) - len(kept))
-    if kept:
-        output.problem(f"coord queue: no such job, or it is running: {', '.join(kept)}")
+    refused = [job_id for job_id in ids if not queue.discard(job_id)]
+
+    _count(options, "discarded", len(ids) - len(refused))
+    if refused:
+        output.problem(f"coord queue: no such job, or it is running: {', '.join(refused)}")
         sys.exit(1)
 
 
@@ -150,6 +159,7 @@ def purge(options: Options, name: str, dead_jobs: bool, yes: bool) -> None:
     depth = queue.depth()
     jobs = f"{depth.dead} dead" if dead_jobs else f"{depth.queued} queued"
     confirm(f"Delete {jobs} jobs from {name}?", yes=yes)
+
     _count(options, "deleted", queue.purge(dead=dead_jobs, timeout=None))
 
 
@@ -170,6 +180,7 @@ def resume(options: Options, name: str) -> None:
 
 
 def _queue(client: Client, name: str) -> Queue:
+    """Return the queue with this name, or exit with status 1 if there is none."""
     if name not in client.inventory(locks=False).queues:
         output.problem(f"coord queue: no queue is named {name!r}; see coord queue list")
         sys.exit(1)
@@ -181,7 +192,8 @@ def _dead_jobs(queue: Queue) -> Iterator[JobInfo]:
     while True:
         page = queue.dead_page(after=cursor)
         yield from page.jobs
-        if (cursor := page.cursor) is None:
+        cursor = page.cursor
+        if cursor is None:
             return
 
 

@@ -29,6 +29,7 @@ def recover(data_dir: str, wal_dir: str, yes: bool) -> None:
         confirm("Found a new cluster with this member's data? Writes that it has not received are lost.", yes=yes)
 
     refuse_root(data_dir, wal_dir)
-    kept = recovery.recover(ServerConfig(data_dir=data_dir, wal_dir=wal_dir), ask)
-    output.line(f"Recovered {data_dir}. The old files are in {kept}.")
+    old_files = recovery.recover(ServerConfig(data_dir=data_dir, wal_dir=wal_dir), ask)
+
+    output.line(f"Recovered {data_dir}. The old files are in {old_files}.")
     output.line(NEXT_STEP)

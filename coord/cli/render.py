@@ -65,29 +65,36 @@ def render(
         raise click.BadParameter("it needs {}, which stands for the path of the new file", param_hint="--check")
     if len(files) % 2:
         raise click.UsageError(f"there is no target for {files[-1]!r}")
-    changed, ended = Mailbox(), Mailbox()
+    if find_spec("jinja2") is None:
+        raise UsageError("coord render requires Jinja; install coord with its 'render' extra")
+
+    changed = Mailbox()
+    ended = Mailbox()
 
     def end(*_: object) -> None:
         # Never raises, so that a replaced file is always reloaded.
         ended.post()
         changed.post()
 
-    if find_spec("jinja2") is None:
-        raise UsageError("coord render requires Jinja; install coord with its 'render' extra")
     with (
         processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), end),
         options.connect() as client,
     ):
         store = Store(client, changed.post)
         pairs = zip(files[::2], files[1::2], strict=True)
-        targets = Files({Path(target).resolve(): load(template, store) for template, target in pairs}, check, reload)
+        templates = {Path(target).resolve(): load(template, store) for template, target in pairs}
+        targets = Files(templates, check=check, reload=reload)
+
         while True:
             updated = _update(store, targets)
             if once:
                 sys.exit(0 if updated else 1)
+
+            # Let changes accumulate, and then wait for one. `end` wakes both waits.
             if ended.wait(pause):
                 return
-            changed.wait(None if updated else RETRY_SECONDS)
+            timeout = None if updated else RETRY_SECONDS
+            changed.wait(timeout)
             if ended.wait(0):
                 return
 
@@ -128,17 +135,23 @@ class Store:
             CoordError: If the services cannot be read.
         """
         view = self._follow("", lambda: self._client.discover(""))
-        found = defaultdict(list)
-        for instance in sorted(view.instances, key=lambda each: each.key):  # sorting by age would reorder them
+        available = defaultdict(list)
+        for instance in sorted(view.instances, key=lambda instance: instance.key):  # sorting by age would reorder them
             if instance.available:
-                found[instance.service].append(instance)
-        drained = {(each.service, each.address) for each in view.instances if each.drained}
+                available[instance.service].append(instance)
+
+        # A drain is deliberate, so it also applies to the last known instances.
+        drained = {(instance.service, instance.address) for instance in view.instances if instance.drained}
         for service, last in self._instances.items():
-            self._instances[service] = [each for each in last if (service, each.address) not in drained]
-        missing = {service for service, last in self._instances.items() if last} - found.keys()
+            self._instances[service] = [instance for instance in last if (service, instance.address) not in drained]
+
+        # Warn once when a service has only its last known instances left.
+        missing = {service for service, last in self._instances.items() if last} - available.keys()
         for service in sorted(missing - self._missing):
             output.problem(f"coord render: no instance of {service!r} is available; keeping the last known ones")
-        self._instances, self._missing = {**self._instances, **found}, missing
+
+        self._instances = {**self._instances, **available}
+        self._missing = missing
 
     def instances(self, service: str) -> list[Instance]:
         """Return the available instances of a service, in a stable order."""
@@ -161,14 +174,17 @@ class Store:
         """Return the view with this name. It is opened on first use and closed with the client."""
         view = self._views.get(name)
         if view is None:
-            view = self._views[name] = make().__enter__()
+            view = make().__enter__()
+            self._views[name] = view
             threading.Thread(target=self._report_changes, args=(name, view), daemon=True).start()
         return view
 
     def _report_changes(self, name: str, view: Any) -> None:
+        """Call `on_change` for each change of a view, and once more when the view stops."""
         with suppress(CoordError):  # the view has stopped, for example because read permission was revoked
             for _ in view.changes():
                 self._on_change()
+
         del self._views[name]  # so that the next update opens it again
         self._on_change()
 
@@ -189,6 +205,7 @@ def load(path: str, store: Store) -> Template:
         keep_trailing_newline=True,
     )
     environment.globals.update(instances=store.instances, services=store.services, config=store.config)
+
     try:
         return environment.get_template(Path(path).name)
     except TemplateError as error:
@@ -216,7 +233,7 @@ class Files:
             RuntimeError: If a template cannot be rendered, or the check or the reload command failed.
             OSError: If a file cannot be written.
         """
-        new: dict[Path, Path] = {}
+        new: dict[Path, Path] = {}  # for each target that changes, the file that will replace it
         try:
             for path, template in self._templates.items():
                 text = _render(path, template)
@@ -224,8 +241,10 @@ class Files:
                     # Hidden, so that `include *.conf` does not find it.
                     new[path] = path.with_name(f".new-{path.name}")
                     _write(new[path], text, path)
+
             for path, fresh in new.items():
                 self._run_check(path, fresh)
+
             if self._reload is not None:
                 for path in new:  # first, because this process may be killed as soon as a file is replaced
                     _reload_marker(path).touch()
@@ -235,25 +254,32 @@ class Files:
         finally:
             for fresh in new.values():
                 fresh.unlink(missing_ok=True)
+
         self._run_pending_reload()
 
     def _run_pending_reload(self) -> None:
+        """Run the reload command if a target has been replaced since its last success, even by an earlier process."""
         markers = [marker for marker in map(_reload_marker, self._templates) if marker.exists()]
         if self._reload is None or not markers:
             return
-        if code := subprocess.run(self._reload, shell=True, check=False).returncode:
+
+        code = subprocess.run(self._reload, shell=True, check=False).returncode
+        if code:
             raise RuntimeError(f"the reload command failed with exit code {code}")
+
         for marker in markers:
             marker.unlink(missing_ok=True)
 
     def _run_check(self, path: Path, fresh: Path) -> None:
+        """Run the check command, if there is one, on the file that is to replace `path`."""
         if self._check is None:
             return
+
         command = self._check.replace("{}", commands.quote(str(fresh)))
         done = subprocess.run(command, shell=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
         if done.returncode:
-            said = done.stdout.decode(errors="replace").strip()
-            raise RuntimeError(f"{path} was not updated: the check failed with exit code {done.returncode}\n{said}")
+            message = done.stdout.decode(errors="replace").strip()
+            raise RuntimeError(f"{path} was not updated: the check failed with exit code {done.returncode}\n{message}")
 
 
 def _reload_marker(target: Path) -> Path:
@@ -271,8 +297,11 @@ def _render(path: Path, template: Template) -> bytes:
 def _write(fresh: Path, text: bytes, target: Path) -> None:
     """Write a new file with the owner and permissions of the file that it will replace."""
     fresh.unlink(missing_ok=True)  # left by a process that was killed
+
+    # The content may include passwords, so the file is private until it has the permissions of the target.
     replaces = target.exists()
-    fresh.touch(0o600 if replaces else 0o666)  # the content may include passwords
+    mode = 0o600 if replaces else 0o666
+    fresh.touch(mode)
     fresh.write_bytes(text)
     if replaces:
         files.copy_permissions(target, fresh)

@@ -62,6 +62,7 @@ def register(
     metadata = dict(_pair(word) for word in meta)
     settings["check_timeout"] = min(settings["check_timeout"], settings["check_every"])
     check = health_check(check_http, check_tcp, check_cmd, settings["check_timeout"])
+
     ended = Mailbox()
     with (
         processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), lambda _number, _frame: ended.post()),
@@ -71,13 +72,15 @@ def register(
         if not command:
             output.line(f"registered {registration.instance.id} as {service} at {address}")
             ended.wait()
-        elif not ended.wait(0):
+            return
+        if ended.wait(0):  # a signal arrived during the registration
+            return
 
-            def leave() -> None:
-                registration.close()
-                Mailbox().wait(drain)  # gives clients and proxies time to notice
+        def leave() -> None:
+            registration.close()
+            Mailbox().wait(drain)  # gives clients and proxies time to notice
 
-            sys.exit(processes.run(command, before_sigterm=leave))
+        sys.exit(processes.run(command, before_sigterm=leave))
 
 
 @click.command(cls=Command, example="coord services orders")
@@ -91,25 +94,23 @@ def services(options: Options, service: str, follow: bool) -> None:
         with client.discover(service) as view:  # fails if there is no server, instead of waiting for it
             _follow(options.json, view)
         return
+
     instances = client.instances(service)
     if options.json:
         output.as_json({"instances": [_document(instance) for instance in instances]})
-        return
-    output.table(
-        ("SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "METADATA"),
-        (
-            (
-                instance.service,
-                instance.id,
-                instance.address,
-                instance.state + ",drained" * instance.drained + ",superseded" * instance.superseded,
-                instance.zone,
-                str(instance.weight),
-                " ".join(f"{name}={value}" for name, value in instance.metadata.items()),
-            )
-            for instance in instances
-        ),
-    )
+    else:
+        output.table(("SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "METADATA"), map(_row, instances))
+
+
+def _row(instance: Any) -> tuple[str, ...]:
+    state = instance.state
+    if instance.drained:
+        state += ",drained"
+    if instance.superseded:
+        state += ",superseded"
+
+    metadata = " ".join(f"{name}={value}" for name, value in instance.metadata.items())
+    return instance.service, instance.id, instance.address, state, instance.zone, str(instance.weight), metadata
 
 
 def _follow(as_json: bool, view: Any) -> None:

@@ -22,13 +22,15 @@ Key = tuple[str, ...]
 
 def flatten(settings: dict[str, Any]) -> dict[Key, Any]:
     """Return the settings that have a value, in the order of the file."""
-    found: dict[Key, Any] = {}
+    flat: dict[Key, Any] = {}
     for name, value in settings.items():
         if isinstance(value, dict):
-            found |= {(str(name), str(inner)): each for inner, each in value.items()}
+            for inner_name, inner_value in value.items():
+                flat[(str(name), str(inner_name))] = inner_value
         else:
-            found[(str(name),)] = value
-    return {key: value for key, value in found.items() if value is not None}
+            flat[(str(name),)] = value
+
+    return {key: value for key, value in flat.items() if value is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +48,16 @@ class MemberFiles:
     def name_of(self, path: str) -> str | None:
         """Convert a path on the host to a name in the subfolder. Return None if it lies elsewhere."""
         file = PurePosixPath(path)
-        is_inside = file.is_relative_to(self.on_host) and ".." not in file.parts
-        return str(file.relative_to(self.on_host)) if is_inside else None
+        if not file.is_relative_to(self.on_host) or ".." in file.parts:
+            return None
+        return str(file.relative_to(self.on_host))
 
     def read(self, name: str) -> bytes | None:
         """Return the content of a file in the subfolder, or None if there is none."""
         file = self.folder / name
-        return file.read_bytes() if file.is_file() else None
+        if not file.is_file():
+            return None
+        return file.read_bytes()
 
 
 @dataclass(slots=True)
@@ -73,38 +78,66 @@ class Inheritance:
 
 
 def inherit(new: MemberFiles, others: Sequence[MemberFiles], *, shares_host: bool) -> Inheritance:
-    """Change the generated settings of `new` wherever all `others` agree."""
-    result, generated = Inheritance(), flatten(new.settings)
-    existing = [flatten(each.settings) for each in others]
-    for key in dict.fromkeys(key for each in (generated, *existing) for key in each):
-        name, label = key[-1].removeprefix(EXPERIMENTAL), ".".join(key)
+    """Change the generated settings of `new` wherever all `others` agree.
+
+    Args:
+        new: The added member. Its settings are changed in place.
+        others: The existing members, of which there is at least one.
+        shares_host: Whether it runs on the same host as one of them.
+    """
+    result = Inheritance()
+    generated = flatten(new.settings)
+    existing = [flatten(other.settings) for other in others]
+
+    # Every setting that any member has, in the order of the files.
+    keys = dict.fromkeys(key for settings in (generated, *existing) for key in settings)
+    for key in keys:
+        name = key[-1].removeprefix(EXPERIMENTAL)
+        label = ".".join(key)
+
+        # Some settings belong to one member. On a shared host, so does the directory of the log.
         if _NEVER_COPIED.fullmatch(name) or (name == "wal-dir" and shares_host):
             if key not in generated:
                 result.left_out.append(label)
             continue
-        values = [each.get(key) for each in existing]
-        moved = [_move_paths(name, value, owner, new) for value, owner in zip(values, others, strict=True)]
-        if not (_all_equal(moved) or _all_equal(values)):
+
+        # The others agree if their values are equal, or if each names the same file in its own directory.
+        original_values = [settings.get(key) for settings in existing]
+        relocated_values = [
+            _relocate_paths(name, original, owner, new) for original, owner in zip(original_values, others, strict=True)
+        ]
+        if _all_equal(relocated_values):
+            shared_value = relocated_values[0]
+        elif _all_equal(original_values):
+            shared_value = original_values[0]
+        else:
             result.left_out.append(label)
             continue
-        value = moved[0] if _all_equal(moved) else values[0]
-        if value != generated.get(key):
-            _assign(new.settings, key, value)
-            result.copied.append(f"{label} (unset)" if value is None else label)
+
+        # Take over the value. None means that no other member has the setting, so the new one loses it too.
+        if shared_value != generated.get(key):
+            _assign(new.settings, key, shared_value)
+            result.copied.append(f"{label} (unset)" if shared_value is None else label)
+
         # The setting stays even without its file: a member must not start without the others' revocation list.
-        for path in _paths(name, value):
+        for path in _paths(name, shared_value):
             if not _collect_file(path, new, others, result.files):
                 result.without_file.append(label)
+
     return result
 
 
 def _all_equal(values: Sequence[object]) -> bool:
-    return all(each == values[0] for each in values)
+    return all(value == values[0] for value in values)
 
 
 def _assign(settings: dict[str, Any], key: Key, value: Any) -> None:
+    """Set a setting, or delete it if the value is None."""
     *parents, name = key
-    section = settings.setdefault(parents[0], {}) if parents else settings
+    section = settings
+    if parents:
+        section = settings.setdefault(parents[0], {})
+
     if value is None:
         del section[name]
     else:
@@ -117,19 +150,27 @@ def _paths(name: str, value: Any) -> list[str]:
         return []
     if name == "auth-token":
         return _TOKEN_KEY.findall(value)
-    return [value] if name.endswith("-file") else []
+    if name.endswith("-file"):
+        return [value]
+    return []
 
 
-def _move_paths(name: str, value: Any, owner: MemberFiles, new: MemberFiles) -> Any:
-    def move(path: str) -> str:
+def _relocate_paths(name: str, value: Any, owner: MemberFiles, new: MemberFiles) -> Any:
+    """Return the value of a setting, with each path in the directory of `owner` replaced by that for `new`."""
+
+    def relocate(path: str) -> str:
         file = owner.name_of(path)
         return str(new.on_host / file) if file else path
+
+    def relocate_key(match: re.Match[str]) -> str:
+        option, path = match.group(0, 1)
+        return option.removesuffix(path) + relocate(path)
 
     if not _paths(name, value):
         return value
     if name == "auth-token":
-        return _TOKEN_KEY.sub(lambda option: option[0].removesuffix(option[1]) + move(option[1]), value)
-    return move(value)
+        return _TOKEN_KEY.sub(relocate_key, value)
+    return relocate(value)
 
 
 def _collect_file(path: str, new: MemberFiles, others: Sequence[MemberFiles], files: dict[str, bytes]) -> bool:
@@ -137,9 +178,11 @@ def _collect_file(path: str, new: MemberFiles, others: Sequence[MemberFiles], fi
     name = new.name_of(path)
     if name is None or name in _OWN_FILES:
         return False
-    content, *different = {each.read(name) for each in others}
+
+    content, *different = {other.read(name) for other in others}
     if content is None or different:
         return False
+
     if content != new.read(name):
         files[name] = content
     return True

@@ -53,12 +53,20 @@ def status(options: Options, file: Path, skip_hash_check: bool) -> None:
     from coord.server.snapshot import backup_file as snapshots
 
     with snapshots.open_backup(file, check_hash=not skip_hash_check) as database:
-        found = snapshots.read_status(database)
+        backup = snapshots.read_status(database)
+
     if options.json:
-        shown = {"hash": found.hash, "revision": found.revision, "totalKey": found.keys, "totalSize": found.size}
-        output.as_json({**shown, "version": found.version})
+        document = {
+            "hash": backup.hash,
+            "revision": backup.revision,
+            "totalKey": backup.keys,
+            "totalSize": backup.size,
+            "version": backup.version,
+        }
+        output.as_json(document)
     else:
-        row = (f"{found.hash:x}", str(found.revision), str(found.keys), f"{found.size / 1e6:.1f} MB", found.version)
+        size = f"{backup.size / 1e6:.1f} MB"
+        row = (f"{backup.hash:x}", str(backup.revision), str(backup.keys), size, backup.version)
         output.table(("HASH", "REVISION", "KEYS", "SIZE", "VERSION"), [row])
 
 
@@ -91,8 +99,10 @@ def restore(
     if not data_dir:
         raise click.UsageError("--data-dir must not be empty")
     refuse_root(data_dir, wal_dir)
+
     config = ServerConfig(data_dir=data_dir, wal_dir=wal_dir)
     restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
+
     if ignored["initial_cluster"]:
         output.problem("--initial-cluster has no effect here. Pass it to `coord server` on every member.")
     output.line(f"Restored {file} into {data_dir}.")

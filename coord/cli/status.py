@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import platform
 import sys
+from collections.abc import Sequence
 from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
@@ -30,23 +31,35 @@ def status(options: Options, cluster: bool) -> None:
     Exit status 1 if one is unreachable, has an alarm, or belongs to another cluster.
     """
     client = options.connect()
-    answers = _ask_members(client) if cluster else [(each, _ask(client, each)) for each in client.endpoints]
+    if cluster:
+        responses = _ask_members(client)
+    else:
+        responses = [(endpoint, _ask(client, endpoint)) for endpoint in client.endpoints]
+
     if options.json:
-        output.as_json({"endpoints": [_document(endpoint, answer) for endpoint, answer in answers]})
+        output.as_json({"endpoints": [_document(endpoint, response) for endpoint, response in responses]})
     else:
         output.table(
             ("ENDPOINT", "HEALTH", "VERSION", "DB SIZE", "LEADER", "TERM", "INDEX", "REVISION", "ERRORS"),
-            (_row(endpoint, answer) for endpoint, answer in answers),
+            (_row(endpoint, response) for endpoint, response in responses),
         )
-    statuses = [answer for _, answer in answers if isinstance(answer, ServerStatus) and not answer.disk_full]
-    if statuses and not any(each.leader for each in statuses):
-        output.problem(NO_LEADER)
-    healthy = all(isinstance(answer, ServerStatus) and not answer.errors for _, answer in answers)
-    cluster_ids = {each.header.cluster_id for each in statuses}
-    if len(cluster_ids) > 1 or any(isinstance(answer, ClusterReset) for _, answer in answers):
-        output.problem("The endpoints belong to different clusters, so a lock can have several holders.")
-        healthy = False
+
+    healthy = _check([response for _, response in responses])
     sys.exit(0 if healthy else 1)
+
+
+def _check(responses: Sequence[ServerStatus | CoordError]) -> bool:
+    """Print the problems that concern the whole cluster, and return whether all endpoints are healthy."""
+    statuses = [response for response in responses if isinstance(response, ServerStatus) and not response.disk_full]
+    if statuses and not any(status.leader for status in statuses):
+        output.problem(NO_LEADER)
+
+    cluster_ids = {status.header.cluster_id for status in statuses}
+    if len(cluster_ids) > 1 or any(isinstance(response, ClusterReset) for response in responses):
+        output.problem("The endpoints belong to different clusters, so a lock can have several holders.")
+        return False
+
+    return all(isinstance(response, ServerStatus) and not response.errors for response in responses)
 
 
 def _ask(client: Client, endpoint: str) -> ServerStatus | CoordError:
@@ -59,13 +72,17 @@ def _ask(client: Client, endpoint: str) -> ServerStatus | CoordError:
 def _ask_members(client: Client) -> list[tuple[str, ServerStatus | CoordError]]:
     """Return the status of each member, and of the first configured endpoint that belongs to another cluster."""
     urls = [url for member in client.members(serializable=True) for url in member.client_urls]
-    answers = [(url, _ask(client, url)) for url in urls]
-    asked = {url.partition("://")[2] for url in urls}
-    for endpoint in (each for each in client.endpoints if each not in asked):
-        answer = _ask(client, endpoint)
-        if isinstance(answer, ClusterReset) or ROOT_ONLY.text in str(answer):
-            return [*answers, (endpoint, answer)]  # after a reset, the client compares with the other cluster
-    return answers
+    responses = [(url, _ask(client, url)) for url in urls]
+
+    asked = {url.partition("://")[2] for url in urls}  # the client's endpoints have no scheme
+    for endpoint in client.endpoints:
+        if endpoint in asked:
+            continue
+        response = _ask(client, endpoint)
+        if isinstance(response, ClusterReset) or ROOT_ONLY.text in str(response):
+            return [*responses, (endpoint, response)]  # after a reset, the client compares with the other cluster
+
+    return responses
 
 
 @click.command(cls=Command, example="coord version")
@@ -74,6 +91,7 @@ def version(options: Options) -> None:
     """Print the versions of coord and of its main dependencies."""
     versions = {"coord": installed("coord"), "python": platform.python_version()}
     versions |= {name: installed(name) for name in ("grpcio", "protobuf", "lmdb")}
+
     if options.json:
         output.as_json(versions)
         return
@@ -89,38 +107,51 @@ def installed(name: str) -> str:
         return "(not installed as a package)"
 
 
-def _row(endpoint: str, answer: ServerStatus | CoordError) -> tuple[str, ...]:
-    if isinstance(answer, CoordError):
-        return (endpoint, "no", "", "", "", "", "", "", str(answer))
-    leads = "this" if answer.leader == answer.header.member_id else (f"{answer.leader:x}" if answer.leader else "none")
+def _row(endpoint: str, response: ServerStatus | CoordError) -> tuple[str, ...]:
+    if isinstance(response, CoordError):
+        return (endpoint, "no", "", "", "", "", "", "", str(response))
+
+    if response.coord_version:
+        server = f"coord {response.coord_version} (API {response.version})"
+    else:
+        server = f"etcd {response.version}"
+
+    if response.leader == response.header.member_id:
+        leader = "this"
+    elif response.leader:
+        leader = f"{response.leader:x}"
+    else:
+        leader = "none"
+
     return (
         endpoint,
-        "no" if answer.errors else "yes",
-        f"coord {answer.coord_version} (API {answer.version})" if answer.coord_version else f"etcd {answer.version}",
-        f"{answer.db_size / 1e6:.1f} MB",
-        leads,
-        str(answer.raft_term),
-        str(answer.raft_applied_index),
-        str(answer.header.revision),
-        "; ".join(answer.errors),
+        "no" if response.errors else "yes",
+        server,
+        f"{response.db_size / 1e6:.1f} MB",
+        leader,
+        str(response.raft_term),
+        str(response.raft_applied_index),
+        str(response.header.revision),
+        "; ".join(response.errors),
     )
 
 
-def _document(endpoint: str, answer: ServerStatus | CoordError) -> dict[str, Any]:
-    if isinstance(answer, CoordError):
-        return {"Endpoint": endpoint, "error": str(answer)}
+def _document(endpoint: str, response: ServerStatus | CoordError) -> dict[str, Any]:
+    if isinstance(response, CoordError):
+        return {"Endpoint": endpoint, "error": str(response)}
+
     return {
         "Endpoint": endpoint,
         "Status": {
-            "header": output.header(answer.header),
-            "version": answer.version,
-            "coordVersion": answer.coord_version,
-            "dbSize": answer.db_size,
-            "leader": answer.leader,
-            "raftIndex": answer.raft_index,
-            "raftTerm": answer.raft_term,
-            "raftAppliedIndex": answer.raft_applied_index,
-            "dbSizeInUse": answer.db_size_in_use,
-            "errors": list(answer.errors),
+            "header": output.header(response.header),
+            "version": response.version,
+            "coordVersion": response.coord_version,
+            "dbSize": response.db_size,
+            "leader": response.leader,
+            "raftIndex": response.raft_index,
+            "raftTerm": response.raft_term,
+            "raftAppliedIndex": response.raft_applied_index,
+            "dbSizeInUse": response.db_size_in_use,
+            "errors": list(response.errors),
         },
     }

@@ -59,35 +59,50 @@ def ui(
     except ModuleNotFoundError as error:
         raise UsageError(f"the console requires {error.name}; install coord with its 'console' extra") from error
 
-    if not options.endpoints:
+    if options.endpoints:
+        endpoints, tls = options.credentials.secure(options.endpoints)
+    else:
         check_allowed()  # otherwise only the first page would report it
-    endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
-    if certificate_user and not (tls and tls.cert) and not (endpoints or "").startswith("file://"):
+        endpoints = None
+        tls = None
+
+    has_certificate = (tls and tls.cert) or (endpoints or "").startswith("file://")
+    if certificate_user and not has_certificate:
         raise click.UsageError("--certificate-user requires --cert, --key and https endpoints, or a file:// URL")
+
     with ExitStack() as stack:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = stack.enter_context(socket.create_server((host, port), family=family))
         bound = ipaddress.ip_address(listener.getsockname()[0])
         if token_file is None and not bound.is_loopback:
             raise click.UsageError(f"--host {host} requires --token-file")
+
+        token = None
+        if token_file is not None:
+            token = token_file.read_text(errors="replace").strip()
+        own_host = f"[{bound}]" if bound.version == 6 else str(bound)
         console = Console(
             endpoints,
             namespace=options.namespace,
             tls=tls,
-            token=None if token_file is None else token_file.read_text(errors="replace").strip(),
-            allowed_hosts=[*LOOPBACK_HOSTS, f"[{bound}]" if bound.version == 6 else str(bound)],
+            token=token,
+            allowed_hosts=[*LOOPBACK_HOSTS, own_host],
             public_url=public_url,
             require_users=not bound.is_loopback,
+            # Without --token-file and --public-url, only the user who runs this command receives the token.
             certificate_user=certificate_user or not (token_file or public_url),
             **settings,
         )
         if not bound.is_loopback:
             _check_users(console)
+
         _log_changes()
         server = ConsoleServer(console, listener, private=token_file is None)
-        print(f"coord console ({'changes allowed' if settings['write'] else 'read-only'}): {server.url}", flush=True)
+        mode = "changes allowed" if settings["write"] else "read-only"
+        print(f"coord console ({mode}): {server.url}", flush=True)
         if browser and token_file is None:
-            _open_browser(server.url, Path(stack.enter_context(tempfile.TemporaryDirectory())))
+            private_directory = stack.enter_context(tempfile.TemporaryDirectory())
+            _open_browser(server.url, Path(private_directory))
         server.run()
 
 
@@ -100,8 +115,10 @@ def _check_users(console: Console) -> None:
 
 
 def _log_changes() -> None:
+    """Print the audit log on standard error."""
     handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
+
     logger = logging.getLogger("coord.console.audit")
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)

@@ -34,13 +34,17 @@ def unlock(options: Options, name: str, fence: int | None, yes: bool) -> None:
     """
     client = options.connect()
     holder = _holder(client, name, fence)
+
     output.problem(f"{name!r} is held by {output.printable(_describe(holder))}.")
     _show_other_keys(client, holder)
     confirm(f"Break {name!r}?", yes=yes)
+
+    # The lock may have changed hands while the question was open.
     current = client.get(holder.key)
     if current is None or (current.create_revision, current.lease) != (holder.create_revision, holder.lease):
         raise click.ClickException("that holder no longer has the lock; nothing was revoked")
     client.lease.revoke(holder.lease, record=True)
+
     if options.json:
         output.as_json({"name": name, "fence": holder.create_revision, "lease": f"{holder.lease:x}"})
     else:
@@ -48,26 +52,32 @@ def unlock(options: Options, name: str, fence: int | None, yes: bool) -> None:
 
 
 def _holder(client: Client, name: str, fence: int | None) -> Contender:
+    """Return the holder to revoke. Several holders are accepted only if they share one lease."""
     locks = [lock for lock in client.lock_graph(name).locks if lock.name.rstrip("/") == name.rstrip("/")]
-    holders = [each for lock in locks for each in lock.holders if fence in (None, each.create_revision)]
+    holders = [holder for lock in locks for holder in lock.holders if fence in (None, holder.create_revision)]
+
     if not holders:
         with_token = "" if fence is None else f" with fencing token {fence}"
         raise click.ClickException(f"{name!r} is not held{with_token}; see coord locks")
-    if len({each.lease for each in holders}) > 1:
-        lines = "".join(f"\n  {output.printable(_describe(each))}" for each in holders)
+    if len({holder.lease for holder in holders}) > 1:
+        lines = "".join(f"\n  {output.printable(_describe(holder))}" for holder in holders)
         raise click.UsageError(f"{name!r} has several holders; select one with --fence:{lines}")
     return holders[0]
 
 
 def _describe(holder: Contender) -> str:
-    return f"{str(holder.owner) or f'lease {holder.lease:x}'}, with fencing token {holder.create_revision}"
+    owner = str(holder.owner) or f"lease {holder.lease:x}"
+    return f"{owner}, with fencing token {holder.create_revision}"
 
 
 def _show_other_keys(client: Client, holder: Contender) -> None:
+    """List what else is deleted when the holder's lease is revoked."""
     lease = client.lease.time_to_live(holder.lease, keys=True)
     others = sorted(key for key in lease.keys if key != holder.key and not key.startswith(PROCESSES))
-    if others:
-        output.problem(f"These locks and keys also end with its lease {holder.lease:x}:")
+    if not others:
+        return
+
+    output.problem(f"These locks and keys also end with its lease {holder.lease:x}:")
     for key in others[:_KEYS_SHOWN]:
         output.problem(f"  {output.printable(as_text(key))}")
     if len(others) > _KEYS_SHOWN:

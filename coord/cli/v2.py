@@ -35,15 +35,18 @@ def migrate(options: Options, prefix: str, overwrite: bool) -> None:
 
     The v2 keys are left unchanged. Stop all writers first, because later changes are not copied.
     """
-    results = Counter(copied=0, existed=0, expired=0)
     client = options.connect()
     nodes = _read_nodes(client)
     keys = sorted(key for key, node in nodes.items() if not node.dir)
+
     copier = _Copier(client, overwrite=overwrite)
+    results = Counter(copied=0, existed=0, expired=0)
     for done, key in enumerate(keys, 1):
-        results[copier.copy(prefix + key, nodes[key].value, _expiration(key, nodes))] += 1
+        outcome = copier.copy(prefix + key, nodes[key].value, _expiration(key, nodes))
+        results[outcome] += 1
         if done % REPORT_KEYS == 0:
             output.problem(f"coord v2 migrate: {done} of {len(keys)} keys")
+
     if options.json:
         output.as_json(results)
     else:
@@ -67,10 +70,11 @@ def _read_nodes(client: Client) -> dict[str, V2Node]:
 
 
 def _expiration(key: str, nodes: dict[str, V2Node]) -> int:
-    """Return when a key or one of its parent directories expires; 0 for never."""
+    """Return when a key or one of its parent directories expires, in Unix nanoseconds; 0 for never."""
     from coord.server.state.v2.nodes import parents_of
 
-    return min(filter(None, (nodes[each].expiration for each in (key, *parents_of(key)) if each)), default=0)
+    expirations = [nodes[path].expiration for path in (key, *parents_of(key)) if path]
+    return min((expiration for expiration in expirations if expiration), default=0)
 
 
 class _Copier:
@@ -79,7 +83,7 @@ class _Copier:
     def __init__(self, client: Client, *, overwrite: bool) -> None:
         self._client = client
         self._overwrite = overwrite
-        self._leases = {0: 0}  # by expiration
+        self._leases = {0: 0}  # by expiration; a key that never expires has no lease
 
     def copy(self, key: str, value: str, expiration: int) -> str:
         """Write one key; returns "copied", "existed" or "expired"."""
@@ -88,8 +92,13 @@ class _Copier:
             if seconds <= 0:
                 return "expired"
             self._leases[expiration] = self._client.lease.grant(seconds).id
-        txn = self._client.txn() if self._overwrite else self._client.txn().when(ops.missing(key))
+
+        txn = self._client.txn()
+        if not self._overwrite:
+            txn = txn.when(ops.missing(key))
+
         try:
-            return "copied" if txn.put(key, value, lease=self._leases[expiration]).commit() else "existed"
+            written = txn.put(key, value, lease=self._leases[expiration]).commit()
         except LeaseNotFound:
             return "expired"
+        return "copied" if written else "existed"
