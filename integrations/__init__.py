@@ -1,1 +1,39 @@
-"""Framework integrations. Each is a separate module, so that `coord` itself never imports a framework."""
+"""Framework integrations. Each is a separate module, so that `coord` itself never imports a framework.
+
+They are independent of each other, apart from the private modules. `flask` is a short one to read first.
+
+Web frameworks::
+
+    fastapi            FastAPI and Starlette: the lifespan, jobs, and dependencies for locks and configuration
+    _request_locks     its middleware, which owns the locks of a request
+    flask              settings, responses to lock conflicts, and a readiness probe
+    django             settings, responses to lock conflicts, leader-only commands, and migrations
+
+Calling a service by its name::
+
+    httpx              transports for httpx and httpx2
+    requests           an adapter
+    aiohttp            a middleware
+    _retry             how these three pick an instance, and when they try another
+    grpc               channels, health checks, and fencing tokens in metadata
+    _grpc_channel      the channel that follows the instances of a service
+
+Work that one process does for all::
+
+    apscheduler        only the leader's scheduler runs jobs
+    celery             only the leading beat sends periodic tasks
+    _leader            retries the requests that these two leaders depend on
+    alembic            one process migrates the database
+    kubernetes         labels the leader's pod
+
+Data::
+
+    sqlalchemy         the database rejects writes with an old fencing token
+    pydantic_settings  settings that change while the program runs
+
+Monitoring::
+
+    logging            adds the held locks to log records
+    prometheus         metrics, and the registered instances as targets
+    opentelemetry      spans and metrics
+"""

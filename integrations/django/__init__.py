@@ -1,6 +1,7 @@
 """Django: a setting for the server, leader-only management commands, and responses to lock conflicts.
 
 ``INSTALLED_APPS = ["coord.integrations.django"]`` applies the setting ``COORD``; see `coord.integrations.django.apps`.
+It also adds ``manage.py migrate_once``, which ``management/`` exposes and `coord.integrations.django.migrate` defines.
 """
 
 from __future__ import annotations
