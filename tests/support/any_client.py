@@ -18,7 +18,7 @@ KINDS = ("blocking", "asyncio")
 
 
 class AnyClient:
-    """A blocking or asyncio client. `client` is typed as the blocking one, since both have the same names."""
+    """A blocking or asyncio client. Pass the result of every call on `client` through `do`."""
 
     def __init__(self, kind: str, endpoints: Any, **options: Any) -> None:
         self.kind = kind
@@ -28,12 +28,13 @@ class AnyClient:
 
     def make(self, endpoints: Any, **options: Any) -> Any:
         """Create another client of the same kind, which is closed with this one."""
-        made: Any = (AsyncClient if self._runner else Client)(endpoints, **options)
-        self.clients.append(made)
-        return made
+        client_class = AsyncClient if self._runner else Client
+        client = client_class(endpoints, **options)
+        self.clients.append(client)
+        return client
 
     def do(self, result: Any) -> Any:
-        """Return the result of a call on either kind of client."""
+        """Return the result of a call on either kind of client. An asynchronous iterator is read into a list."""
         if self._runner is None:
             return result
         if inspect.isasyncgen(result) or isinstance(result, AsyncIterator):
@@ -60,8 +61,8 @@ async def _collected(result: AsyncIterator[Any]) -> list[Any]:
 @contextmanager
 def any_client(kind: str, endpoints: Any, **options: Any) -> Iterator[AnyClient]:
     """Open a client of this kind for the duration of a `with` block."""
-    made = AnyClient(kind, endpoints, **options)
+    client = AnyClient(kind, endpoints, **options)
     try:
-        yield made
+        yield client
     finally:
-        made.close()
+        client.close()

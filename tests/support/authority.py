@@ -15,17 +15,23 @@ from coord._client.tls import Tls
 
 HERE = "subjectAltName=DNS:localhost,DNS:other.test,IP:127.0.0.1"
 
+# openssl's options for a new key without a passphrase.
+_NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
+
 
 def revocation_list(ca: Path, cert: Path) -> bytes:
-    """A list in DER format that revokes `cert`. The CA's key must be next to its certificate."""
+    """Return a list in DER format that revokes `cert`. The CA's key must be next to its certificate."""
     issuer = x509.load_pem_x509_certificate(ca.read_bytes())
-    key = serialization.load_pem_private_key(ca.with_suffix(".key").read_bytes(), None)
+    key = serialization.load_pem_private_key(ca.with_suffix(".key").read_bytes(), password=None)
     serial = x509.load_pem_x509_certificate(cert.read_bytes()).serial_number
+
     now = datetime.now(UTC)
-    one = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
-    revoked = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject).add_revoked_certificate(one)
-    made = revoked.last_update(now).next_update(now + timedelta(days=1)).sign(key, hashes.SHA256())  # type: ignore[arg-type]  # an EC key
-    return made.public_bytes(serialization.Encoding.DER)
+    entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
+    builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject).add_revoked_certificate(entry)
+    builder = builder.last_update(now).next_update(now + timedelta(days=1))
+
+    signed = builder.sign(key, hashes.SHA256())  # type: ignore[arg-type]  # an EC key
+    return signed.public_bytes(serialization.Encoding.DER)
 
 
 class Authority:
@@ -39,22 +45,30 @@ class Authority:
         """Create the authority, or skip the test if openssl is missing."""
         if shutil.which("openssl") is None:
             pytest.skip("openssl is missing")
+
         home.mkdir(exist_ok=True)
         self.home = home
-        self.ca, ca_key = home / "ca.pem", home / "ca.key"
-        _openssl("req", "-x509", *_NEW, "-days", "2", "-subj", f"/CN={home.name}", "-keyout", ca_key, "-out", self.ca)
+        self.ca = home / "ca.pem"
+
+        outputs = ("-keyout", home / "ca.key", "-out", self.ca)
+        _openssl("req", "-x509", *_NEW_KEY, "-days", "2", "-subj", f"/CN={home.name}", *outputs)
 
     def issue(self, name: str, extension: str = HERE, subject: str = "CN", days: int = 2) -> tuple[Path, Path]:
         """Issue a certificate and key for this subject name, overwriting any existing files."""
-        cert, key, request, extra = (self.home / f"{name}.{kind}" for kind in ("pem", "key", "csr", "ext"))
-        extra.write_text(extension)
-        _openssl("req", *_NEW, "-subj", f"/{subject}={name}", "-keyout", key, "-out", request)
+        cert = self.home / f"{name}.pem"
+        key = self.home / f"{name}.key"
+        request = self.home / f"{name}.csr"
+        extension_file = self.home / f"{name}.ext"
+        extension_file.write_text(extension)
+
+        # Create a key with a signing request, and have the CA sign that.
+        _openssl("req", *_NEW_KEY, "-subj", f"/{subject}={name}", "-keyout", key, "-out", request)
         signing = ("-CAcreateserial", "-CA", self.ca, "-CAkey", self.home / "ca.key")
-        _openssl("x509", "-req", "-days", str(days), *signing, "-in", request, "-out", cert, "-extfile", extra)
+        _openssl("x509", "-req", "-days", str(days), *signing, "-in", request, "-out", cert, "-extfile", extension_file)
         return cert, key
 
     def revoke(self, cert: Path) -> Path:
-        """A revocation list with this certificate."""
+        """Write a revocation list that has only this certificate, and return its path."""
         path = self.home / "revoked.crl"
         path.write_bytes(revocation_list(self.ca, cert))
         return path
@@ -63,9 +77,6 @@ class Authority:
         """Return a client's certificate and trusted CA."""
         cert, key = self.issue(name, "extendedKeyUsage=clientAuth,serverAuth")
         return Tls(ca=self.ca, cert=cert, key=key)
-
-
-_NEW = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
 def _openssl(*words: str | Path) -> None:

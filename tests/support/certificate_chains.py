@@ -34,19 +34,37 @@ class Cert:
         days: tuple[int, int] = (-1, 2),
         key: Any = None,
     ) -> None:
+        """Issue the certificate and write its files into `home`.
+
+        Without an issuer, it is self-signed. `days` are the start and the end of its validity, counted from now.
+        """
         self.key: Any = key or ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name) for name in names])
         self.serial = x509.random_serial_number()
         self.issuer = issuer or self
-        start, end = (datetime.now(UTC) + timedelta(each) for each in days)
-        builder = x509.CertificateBuilder(self.issuer.name, self.name, self.key.public_key(), self.serial, start, end)
+
+        first_day, last_day = days
+        builder = x509.CertificateBuilder(
+            issuer_name=self.issuer.name,
+            subject_name=self.name,
+            public_key=self.key.public_key(),
+            serial_number=self.serial,
+            not_valid_before=datetime.now(UTC) + timedelta(days=first_day),
+            not_valid_after=datetime.now(UTC) + timedelta(days=last_day),
+        )
         for extension in extensions:
             builder = builder.add_extension(extension, critical=True)
         if hosts:
             builder = builder.add_extension(x509.SubjectAlternativeName(hosts), critical=False)
         self.pem = builder.sign(self.issuer.key, SHA256()).public_bytes(Encoding.PEM)
-        self.chain: bytes = self.pem + issuer.chain if issuer else b""
-        self.file, self.key_file = home / f"{self.serial}.pem", home / f"{self.serial}.key"
+
+        # A root's chain is empty, which keeps the root out of the files of the certificates below it.
+        self.chain: bytes = b""
+        if issuer:
+            self.chain = self.pem + issuer.chain
+
+        self.file = home / f"{self.serial}.pem"
+        self.key_file = home / f"{self.serial}.key"
         self.file.write_bytes(self.chain or self.pem)
         self.key_file.write_bytes(self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
@@ -56,7 +74,7 @@ class Cert:
         return self
 
     def with_sha1(self) -> Cert:
-        """Re-sign the certificate, because cryptography refuses to use SHA-1."""
+        """Re-sign the certificate with the openssl command, because cryptography refuses to use SHA-1."""
         signing = ("-sha1", "-CA", self.issuer.file, "-CAkey", self.issuer.key_file, "-set_serial", "7")
         request = ("req", "-new", "-key", self.key_file, "-subj", f"/CN={ALLOWED_CN}", "-config", os.devnull)
         hosts = ("-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost")
@@ -64,9 +82,10 @@ class Cert:
         return self
 
     def context(self, protocol: Any) -> ssl.SSLContext:
-        """A context that presents this certificate, however weak, and verifies nothing."""
+        """Return a context that presents this certificate, however weak, and verifies nothing."""
         context = ssl.SSLContext(protocol)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
         context.set_alpn_protocols(["h2"])
         context.load_cert_chain(self.file, self.key_file)
@@ -88,22 +107,36 @@ class Chains:
     def __init__(self, home: Path) -> None:
         self._home = home
         self._root = self._ca(None)
-        self._trusted, self._revoked = [self._root], list[Cert]()
+        self._trusted = [self._root]
+        self._revoked: list[Cert] = []
+
+        # Building the rows adds to the trusted and the revoked certificates.
         self.rows = self._paths() | self._contents() | self._revocations()
         self.good = self.rows["issued by the root"].cert
-        self.ca, self.crl = home / "ca.pem", home / "revoked.crl"
-        self.ca.write_bytes("# Zertifikate für Tests\n".encode() + b"".join(each.pem for each in self._trusted))
+
+        # Text between the certificates is allowed, and need not be ASCII.
+        self.ca = home / "ca.pem"
+        self.ca.write_bytes("# Zertifikate für Tests\n".encode() + b"".join(cert.pem for cert in self._trusted))
+
         now = datetime.now(UTC)
-        entries = [x509.RevokedCertificateBuilder(each.serial, now).build() for each in self._revoked]
-        crl = x509.CertificateRevocationListBuilder(self._root.name, now, now + timedelta(1), [], entries)
+        crl = x509.CertificateRevocationListBuilder(
+            issuer_name=self._root.name,
+            last_update=now,
+            next_update=now + timedelta(days=1),
+            revoked_certificates=[x509.RevokedCertificateBuilder(cert.serial, now).build() for cert in self._revoked],
+        )
+        self.crl = home / "revoked.crl"
         self.crl.write_bytes(crl.sign(self._root.key, SHA256()).public_bytes(Encoding.DER))
 
     def accepted(self, kind: str, role: str) -> set[str]:
-        """The names of the rows that this kind of server, or its client, accepts in a role."""
-        return {name for name, row in self.rows.items() if role in (row.coord if kind == "bundled" else row.etcd)}
+        """Return the names of the rows that this kind of server, or its client, accepts in a role."""
+        if kind == "bundled":
+            return {name for name, row in self.rows.items() if role in row.coord}
+        return {name for name, row in self.rows.items() if role in row.etcd}
 
     def _ca(self, issuer: Cert | None, *extensions: Any, depth: int | None = None, **options: Any) -> Cert:
-        names, constraints = [f"CA {x509.random_serial_number():x}"], x509.BasicConstraints(True, depth)
+        names = [f"CA {x509.random_serial_number():x}"]
+        constraints = x509.BasicConstraints(ca=True, path_length=depth)
         return Cert(self._home, issuer, constraints, *extensions, names=names, hosts=(), **options)
 
     def _leaf(self, issuer: Cert | None, *extensions: Any, **options: Any) -> Cert:
@@ -118,9 +151,16 @@ class Chains:
         return cert
 
     def _paths(self) -> dict[str, Row]:
-        root, ca, leaf, trust = self._root, self._ca, self._leaf, self._trust
-        offline, unknown = ca(None), "unable to get local issuer"
-        elsewhere = x509.NameConstraints([x509.DNSName("example.com")], None)
+        """Return the rows that differ in the path to a trusted certificate, or in the periods of validity."""
+        root = self._root
+        ca = self._ca
+        leaf = self._leaf
+        trust = self._trust
+
+        offline = ca(None)  # a root that is not in the CA file
+        unknown = "unable to get local issuer"
+        elsewhere = x509.NameConstraints(permitted_subtrees=[x509.DNSName("example.com")], excluded_subtrees=None)
+
         return {
             "issued by the root": Row(leaf(root), "cs", "cs"),
             "issued by an intermediate CA": Row(leaf(ca(root)), "cs", "cs"),
@@ -139,9 +179,15 @@ class Chains:
         }
 
     def _contents(self) -> dict[str, Row]:
-        root, leaf, usage, purpose = self._root, self._leaf, x509.ExtendedKeyUsage, "certificate purpose"
+        """Return the rows that differ in the certificate itself: its signature, key, extensions and names."""
+        root = self._root
+        leaf = self._leaf
+        usage = x509.ExtendedKeyUsage
+
+        purpose = "certificate purpose"
         unknown = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00")
         directory = (*_LOOPBACK, x509.DirectoryName(root.name))
+
         return {
             "signed with SHA-1": Row(leaf(root).with_sha1(), "", "", "digest algorithm too weak"),
             "RSA with 1024 bits": Row(leaf(root, key=rsa.generate_private_key(65537, 1024)), "", "cs", "key too weak"),
@@ -159,7 +205,12 @@ class Chains:
         }
 
     def _revocations(self) -> dict[str, Row]:
-        root, ca, leaf, revoke = self._root, self._ca, self._leaf, self._revoke
+        """Return the rows in which the certificate or its issuer is revoked."""
+        root = self._root
+        ca = self._ca
+        leaf = self._leaf
+        revoke = self._revoke
+
         return {
             "revoked": Row(revoke(leaf(root)), "s", "s", "is revoked"),
             "the intermediate CA is revoked": Row(leaf(revoke(ca(root))), "s", "s", "is revoked"),

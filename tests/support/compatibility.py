@@ -12,6 +12,7 @@ from coord._wire.methods import DEFRAGMENT, KV_RANGE_STREAM, METHODS, SNAPSHOT
 from coord.server.config.flag_table import FLAGS, GATES, Support
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.e2e.etcd_suites import FAILING, NOT_APPLICABLE
+from tests.support.servers import release_of
 
 PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 
@@ -188,54 +189,98 @@ def document() -> str:
         flags="\n\n".join(_flags()),
         different="\n".join(f"* `{name}`: {how}." for name, how in _DIFFERENT_FLAGS.items()),
         operations="\n".join(_row(*cells) for cells in _OPERATIONS),
-        differences="\n".join(_difference(each) for each in DIFFERENCES),
+        differences="\n".join(_difference(difference) for difference in DIFFERENCES),
         failing=_tests(FAILING),
         not_applicable=_tests(NOT_APPLICABLE),
     )
 
 
 def _differing() -> set[str]:
-    return {path for each in DIFFERENCES for path in each.about} | {each.path for each in _EXPLAINED_IN_TEXT}
+    """Return the methods and URLs for which the server differs from the latest etcd."""
+    tested = {path for difference in DIFFERENCES for path in difference.about}
+    explained = {method.path for method in _EXPLAINED_IN_TEXT}
+    return tested | explained
 
 
 def _calls() -> Iterator[str]:
-    missing, differing = BY_CASE["methods: not served"].bundled, _differing()
-    for service in dict.fromkeys(path.rpartition("/")[0] for path in METHODS):
-        columns: tuple[list[str], ...] = ([], [], [])
+    """Yield a row for each gRPC service, with its methods sorted into the three columns."""
+    missing = BY_CASE["methods: not served"].bundled
+    differing = _differing()
+    services = dict.fromkeys(path.rpartition("/")[0] for path in METHODS)
+
+    for service in services:
+        same: list[str] = []
+        different: list[str] = []
+        unsupported: list[str] = []
         for path in METHODS:
-            if path.startswith(f"{service}/"):
-                columns[2 if path in missing else path in differing].append(path.rpartition("/")[2])
-        yield _row(service.rpartition(".")[2], *(", ".join(names) for names in columns))
+            if not path.startswith(f"{service}/"):
+                continue
+            if path in missing:
+                unsupported.append(_method_name(path))
+            elif path in differing:
+                different.append(_method_name(path))
+            else:
+                same.append(_method_name(path))
+
+        service_name = service.rpartition(".")[2]
+        yield _row(service_name, ", ".join(same), ", ".join(different), ", ".join(unsupported))
+
+
+def _method_name(path: str) -> str:
+    return path.rpartition("/")[2]
 
 
 def _paths() -> Iterator[str]:
+    """Yield a row for each HTTP path."""
     for path, note in PATHS.items():
-        state = "not supported" if path in _MISSING else "different" if path in _LIMITED | _differing() else "same"
-        yield _row(f"`{path}`", f"{state}: {note}" if note else state)
+        if path in _MISSING:
+            support = "not supported"
+        elif path in _LIMITED | _differing():
+            support = "different"
+        else:
+            support = "same"
+
+        if note:
+            support += f": {note}"
+        yield _row(f"`{path}`", support)
 
 
 def _flags() -> Iterator[str]:
-    found: dict[Support, list[str]] = {support: [] for support in _SUPPORT}
+    """Yield a paragraph for each level of support, without the flags that differ or that etcd lacks."""
+    names_by_support: dict[Support, list[str]] = {support: [] for support in _SUPPORT}
     for flag in FLAGS.values():
-        if flag.name not in (*_OWN, *_DIFFERENT_FLAGS):
-            reason = f" ({flag.reason})" if flag.reason else ""
-            found[Support.SET if flag.text else flag.support].append(f"`{flag.name}`{reason}")
-    for support, names in found.items():
+        if flag.name in _OWN or flag.name in _DIFFERENT_FLAGS:
+            continue
+        support = Support.SET if flag.text else flag.support
+        reason = f" ({flag.reason})" if flag.reason else ""
+        names_by_support[support].append(f"`{flag.name}`{reason}")
+
+    for support, names in names_by_support.items():
         yield f"{_SUPPORT[support]}: {', '.join(names)}."
 
 
-def _difference(each: Difference) -> str:
-    def shown(answer: object) -> str:
-        if isinstance(answer, frozenset):
-            return ", ".join(sorted(path.rpartition("/")[2] for path in answer)) or "none"
-        return "crashes" if answer is CRASH else str(answer)
+def _difference(difference: Difference) -> str:
+    """Return the row for one case in which the servers differ."""
+    others = "; ".join(f"{release_of(kind)}: {_describe(result)}" for kind, result in difference.others.items())
+    return _row(difference.case, _describe(difference.bundled), others, difference.why)
 
-    others = "; ".join(f"{kind[4]}.{kind[5]}: {shown(answer)}" for kind, answer in each.others.items())
-    return _row(each.case, shown(each.bundled), others, each.why)
+
+def _describe(result: object) -> str:
+    """Return the text for a server's result in a `Difference`."""
+    if isinstance(result, frozenset):  # paths of methods
+        return ", ".join(sorted(_method_name(path) for path in result)) or "none"
+    if result is CRASH:
+        return "crashes"
+    return str(result)
 
 
 def _tests(table: dict[str, str]) -> str:
-    return "\n".join(_row(", ".join(f"`{name}`" for name in names.split()), why) for why, names in table.items())
+    """Return the rows for a table that maps a reason to the names of tests, separated by whitespace."""
+    rows = []
+    for reason, names in table.items():
+        tests = ", ".join(f"`{name}`" for name in names.split())
+        rows.append(_row(tests, reason))
+    return "\n".join(rows)
 
 
 def _row(*cells: str) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^( *)```python(?: [^\n]*)?\n(.*?)^\1```", re.S | re.M)
+_WARNINGS_BY_WORD = {"lost": " was lost: ", "dead": " is dead "}
 
 
 def programs_in(markdown: str) -> list[str]:
@@ -45,11 +46,13 @@ def check_programs(path: Path, python: Sequence[str], folder: Path) -> None:
     """Run the programs of a document in `folder`, and compare their output with their ``# ->`` comments."""
     names = []
     for number, program in enumerate(DOCUMENTS[path]):
-        names.append(f"program{number}.py")
-        (folder / names[-1]).write_text(program, encoding="utf-8")
+        name = f"program{number}.py"
+        (folder / name).write_text(program, encoding="utf-8")
+        names.append(name)
+
     # A program that specifies no server gets a private one.
     environment = {**os.environ, "COORD_ENDPOINTS": "memory://"}
-    done = subprocess.run(
+    completed = subprocess.run(
         [*python, "-c", RUNNER, *names],
         input="\n",  # the first one waits for Enter
         capture_output=True,
@@ -59,10 +62,14 @@ def check_programs(path: Path, python: Sequence[str], folder: Path) -> None:
         cwd=folder,
         env=environment,
     )
-    assert done.returncode == 0, done.stderr
+    assert completed.returncode == 0, completed.stderr
+
+    # The only warnings allowed are about losses and dead jobs, in a document whose programs mention them.
     source = "".join(DOCUMENTS[path]).lower()
-    expected = [message for word, message in {"lost": " was lost: ", "dead": " is dead "}.items() if word in source]
-    assert [line for line in done.stderr.splitlines() if not any(each in line for each in expected)] == []
+    allowed = [warning for word, warning in _WARNINGS_BY_WORD.items() if word in source]
+    unexpected = [line for line in completed.stderr.splitlines() if not any(warning in line for warning in allowed)]
+    assert unexpected == []
+
     for program in DOCUMENTS[path]:
-        for said in re.findall(r"# -> (.+)$", program, re.M):
-            assert said in done.stdout
+        for documented_output in re.findall(r"# -> (.+)$", program, re.M):
+            assert documented_output in completed.stdout

@@ -18,12 +18,14 @@ SECONDS = 20.0
 
 
 def etcdctl() -> str:
-    """Path of the newest etcdctl; skips the test when there is none."""
+    """Return the path of the newest etcdctl, or skip the test if there is none."""
     try:
         return str(golang.program("etcdctl"))
     except golang.GoMissing as missing:
-        found = shutil.which("etcdctl")  # Debian's 3.4
-        return found or pytest.skip(f"{missing}, and there is no etcdctl on PATH")
+        installed = shutil.which("etcdctl")  # Debian's 3.4
+        if not installed:
+            pytest.skip(f"{missing}, and there is no etcdctl on PATH")
+        return installed
 
 
 class Running:
@@ -44,19 +46,23 @@ class Running:
                 self._changed.notify_all()
 
     def wait_lines(self, count: int) -> list[str]:
+        """Wait until there are at least `count` lines, and return all of them."""
         with self._changed:
             assert self._changed.wait_for(lambda: len(self.lines) >= count, SECONDS), self.lines
             return list(self.lines)
 
     def say(self, line: str) -> None:
+        """Write a line to the standard input."""
         assert self.process.stdin is not None
         self.process.stdin.write(line + "\n")
         self.process.stdin.flush()
 
     def end(self, number: int = signal.SIGINT) -> int:
+        """Send a signal if the process still runs, wait for it to exit, and return its exit status."""
         if self.process.poll() is None:
             self.process.send_signal(number)
         code = self.process.wait(SECONDS)
+
         self._reader.join(SECONDS)
         for pipe in (self.process.stdin, self.process.stdout):
             if pipe is not None:
@@ -85,21 +91,22 @@ class Etcdctl:
 
     def __call__(self, *words: str, stdin: str = "", code: int = 0) -> str:
         """Run a command and return stdout, or stderr if a failure is expected."""
-        ended = self.run(*words, stdin=stdin)
-        assert ended.returncode == code, (words, ended.stdout, ended.stderr)
-        return ended.stderr if code else ended.stdout
+        completed = self.run(*words, stdin=stdin)
+        assert completed.returncode == code, (words, completed.stdout, completed.stderr)
+        return completed.stderr if code else completed.stdout
 
     def start(self, *words: str) -> Running:
-        running = Running(
-            subprocess.Popen(
-                self._argv(words),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-                env=self._env(),
-            )
+        """Start a command that keeps running, such as `watch`. It ends with `close` at the latest."""
+        process = subprocess.Popen(
+            self._argv(words),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env=self._env(),
         )
+
+        running = Running(process)
         self._running.append(running)
         return running
 
@@ -108,9 +115,11 @@ class Etcdctl:
         return int(status[0]["Status"]["header"]["revision"])
 
     def grant(self, ttl: int) -> str:
-        found = re.fullmatch(rf"lease ([0-9a-f]+) granted with TTL\({ttl}s\)\n", self("lease", "grant", str(ttl)))
-        assert found
-        return found[1]
+        """Grant a lease, and return its ID in hexadecimal."""
+        output = self("lease", "grant", str(ttl))
+        match = re.fullmatch(rf"lease ([0-9a-f]+) granted with TTL\({ttl}s\)\n", output)
+        assert match
+        return match[1]
 
     def close(self) -> None:
         for running in self._running:
@@ -121,4 +130,4 @@ class Etcdctl:
 
     @staticmethod
     def _env() -> dict[str, str]:
-        return {k: v for k, v in os.environ.items() if not k.startswith(("ETCD_", "ETCDCTL_"))}
+        return {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "ETCDCTL_"))}

@@ -30,7 +30,7 @@ FAULTS: Final = {"leader killed": 3, "follower killed": 1, "leader stopped": 1, 
 FROZEN: Final = (0.5, 2.0)
 """In seconds, from one election timeout to several."""
 
-_WHOLE_SECONDS: Final = 60.0
+_READY_SECONDS: Final = 60.0
 
 
 class FaultyCluster(ServerProcess):
@@ -52,16 +52,18 @@ class FaultyCluster(ServerProcess):
         self.home = Path(tempfile.mkdtemp(prefix="coord-cluster-"))
         self.members = [ServerProcess("bundled") for _ in range(SIZE)]
         self.endpoint = ",".join(member.endpoint for member in self.members)
+
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(self.members))
         for number, member in enumerate(self.members):
             member.flags = [f"--name=m{number}", f"--initial-cluster={initial}", *QUICK, *flags]
+
         self._one_at_a_time = threading.Lock()
-        self._on = threading.Event()
+        self._faults_enabled = threading.Event()
         self._closing = threading.Event()
         self._injector: LastingThread | None = None
         self._failure: BaseException | None = None
 
-    # --- the handle of a server
+    # --- the interface of a server
 
     @property
     def target(self) -> str:
@@ -79,7 +81,7 @@ class FaultyCluster(ServerProcess):
             self.wait_ready()
         return self
 
-    def wait_ready(self, seconds: float = _WHOLE_SECONDS) -> None:
+    def wait_ready(self, seconds: float = _READY_SECONDS) -> None:
         for member in self.members:
             member.wait_ready(seconds)
 
@@ -108,55 +110,72 @@ class FaultyCluster(ServerProcess):
 
     def close(self) -> None:
         self._closing.set()
-        self._on.set()
+        self._faults_enabled.set()  # wakes the injector, which then sees `_closing`
         if self._injector is not None:
             self._injector.join()  # the members that it started exit with it
+
         for member in self.members:
             member.close()
         shutil.rmtree(self.home, ignore_errors=True)
 
-    # --- its fault
+    # --- faults
 
     def inject(self, what: str) -> None:
         """Inject one fault, and wait until every member serves a linearizable read again."""
         with self._one_at_a_time:
             leader = leader_of(self.members)
-            who = leader if what.startswith("leader") else random.choice([m for m in self.members if m is not leader])
+            if what.startswith("leader"):
+                victim = leader
+            else:
+                victim = random.choice([member for member in self.members if member is not leader])
+
             self.injected[what] += 1
             if what.endswith("frozen"):
-                who.pause()
+                victim.pause()
                 self._closing.wait(random.uniform(*FROZEN))
-                who.resume()
+                victim.resume()
+            elif what.endswith("stopped"):
+                victim.stop()
+                victim.start(wait=False)
             else:
-                (who.stop if what.endswith("stopped") else who.kill)()
-                who.start(wait=False)
+                victim.kill()
+                victim.start(wait=False)
+
             self.wait_ready()
 
     def start_faults(self) -> None:
         """Start injecting faults continuously."""
-        self._on.set()
+        self._faults_enabled.set()
         if self._injector is None:
             self._injector = LastingThread(target=self._inject_faults, name="fault", daemon=True)
             self._injector.start()
 
     def peace(self) -> None:
-        """Stop injecting faults, and wait for the cluster to recover from the current one.
+        """Stop injecting faults. This does not wait for the cluster to recover from the current one.
 
         Raises:
-            ServerFailed: If a member did not recover.
+            ServerFailed: If a member did not recover from an earlier fault.
         """
-        self._on.clear()
+        self._faults_enabled.clear()
         if self._failure is not None:
             raise self._failure
 
     def _inject_faults(self) -> None:
-        kinds, weights = list(FAULTS), list(FAULTS.values())
+        """Inject random faults while they are enabled, until the cluster closes. `peace` raises this thread's error."""
+        kinds = list(FAULTS)
+        weights = list(FAULTS.values())
         try:
             for breath in itertools.cycle(BREATHS):
-                self._on.wait()
-                if self._closing.wait(breath if breath == max(BREATHS) else random.uniform(0.0, breath)):
+                self._faults_enabled.wait()
+
+                pause = breath
+                if breath != max(BREATHS):
+                    pause = random.uniform(0.0, breath)
+                if self._closing.wait(pause):
                     return
-                if self._on.is_set():
+
+                # The test may have ended during the pause.
+                if self._faults_enabled.is_set():
                     self.inject(random.choices(kinds, weights)[0])
         except BaseException as error:
             self._failure = error
@@ -173,10 +192,13 @@ class FaultyCluster(ServerProcess):
 
 
 def hashes(members: Sequence[ServerProcess]) -> set[int]:
-    """HashKV of all members at one revision."""
+    """Return the distinct results of HashKV on all members, at one revision."""
     with Client(",".join(member.endpoint for member in members), timeout=10) as client:
         revision = client.put("hash/at", "x").header.revision
+
+        # After a linearizable read, a member has applied that revision.
         for member in members:
-            with Client(member.endpoint, timeout=10) as one:
-                one.get("hash/at")  # linearizable: this member has applied it
+            with Client(member.endpoint, timeout=10) as member_client:
+                member_client.get("hash/at")
+
         return {client.maintenance.hash_kv(member.endpoint, revision=revision).hash for member in members}

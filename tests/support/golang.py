@@ -41,7 +41,7 @@ class GoMissing(Exception):
 
 
 def program(name: str, release: str = NEWEST) -> Path:
-    """Path of a program of `PACKAGES`, built if necessary.
+    """Return the path of a program of `PACKAGES`, built if necessary.
 
     Raises:
         GoMissing: If Go is missing or too old, or the modules cannot be downloaded.
@@ -54,24 +54,34 @@ def program(name: str, release: str = NEWEST) -> Path:
 
 @functools.cache  # a failed build would fail again, possibly after a long time
 def _built(name: str, release: str) -> tuple[Path, str]:
-    module, path = MODULES / release, BUILT / release / name
+    """Build a program unless it is up to date. Return its path, and the reason if it cannot be built."""
+    module = MODULES / release
+    path = BUILT / release / name
     path.parent.mkdir(parents=True, exist_ok=True)
+
     import fcntl  # not on Windows, where no test builds etcd
 
+    # Several test processes may need the same program. One builds it, and the others wait.
     with open(path.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if path.exists() and path.stat().st_mtime > max(each.stat().st_mtime for each in module.rglob("*")):
+        if _is_up_to_date(path, module):
             return path, ""
+
         if skip_unbuilt:
             import pytest  # only here, to keep it out of the processes that the benchmarks measure
 
             pytest.skip(f"{name} {release} is not built; pass --build-etcd to compile it")
+
         go = shutil.which("go")
         if go is None:
             return path, f"{name} {release} needs Go, which is not installed"
+
         part = path.with_suffix(".part")  # an interrupted build must not leave a partial binary
-        command = ("test", "-c", "-tags=e2e", "-vet=off") if name.endswith(".test") else ("build",)
-        ended = subprocess.run(
+        if name.endswith(".test"):
+            command = ["test", "-c", "-tags=e2e", "-vet=off"]
+        else:
+            command = ["build"]
+        build = subprocess.run(
             [go, *command, *NO_DEBUG_INFO, "-o", part, PACKAGES[name]],
             cwd=module,
             env={**os.environ, "CGO_ENABLED": "0"},
@@ -79,18 +89,29 @@ def _built(name: str, release: str) -> tuple[Path, str]:
             text=True,
             check=False,
         )
-        if ended.returncode:
-            return path, f"{name} {release} cannot be built: {ended.stderr.strip()[-500:]}"
-        os.utime(part)
+        if build.returncode:
+            return path, f"{name} {release} cannot be built: {build.stderr.strip()[-500:]}"
+
+        os.utime(part)  # `_is_up_to_date` compares this time
         part.rename(path)
         return path, ""
+
+
+def _is_up_to_date(binary: Path, module: Path) -> bool:
+    if not binary.exists():
+        return False
+    return binary.stat().st_mtime > max(source.stat().st_mtime for source in module.rglob("*"))
 
 
 def main() -> None:
     """Build the binaries that tests need for the given releases."""
     for release in sys.argv[1:]:
+        names = ["etcd"]
+        if release == NEWEST:
+            names += ["etcdctl", "etcdutl", "gopeer"]
+
         try:
-            for name in ("etcd", "etcdctl", "etcdutl", "gopeer") if release == NEWEST else ("etcd",):
+            for name in names:
                 program(name, release)
         except GoMissing as missing:
             sys.exit(str(missing))

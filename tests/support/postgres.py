@@ -22,10 +22,14 @@ AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.g
 
 def find_program(program: str) -> str:
     """Return the path of a PostgreSQL binary. Debian does not put the server binaries on PATH."""
-    found = shutil.which(program) or max(glob.glob(f"/usr/lib/postgresql/*/bin/{program}"), default="")
-    if not found:
+    on_path = shutil.which(program)
+    if on_path:
+        return on_path
+
+    installed = glob.glob(f"/usr/lib/postgresql/*/bin/{program}")
+    if not installed:
         raise ServerMissing("no PostgreSQL: apt-get install postgresql")
-    return found
+    return max(installed)
 
 
 def _answers(url: str) -> bool:
@@ -39,10 +43,14 @@ def _answers(url: str) -> bool:
 @contextmanager
 def running_postgres(*, durable: bool = False) -> Iterator[str]:
     """Yield the address of a server: ``postgres@127.0.0.1:20123``. It syncs its log only if `durable` is set."""
-    initdb, server = find_program("initdb"), find_program("postgres")
-    start = ["setpriv", *AS_POSTGRES, "--pdeathsig=QUIT"]  # it exits with this process
-    folder, port = tempfile.mkdtemp(prefix="coord-postgres-"), Port()
+    initdb = find_program("initdb")
+    server = find_program("postgres")
+    launcher = ["setpriv", *AS_POSTGRES, "--pdeathsig=QUIT"]  # the server exits with this process
+
+    folder = tempfile.mkdtemp(prefix="coord-postgres-")
+    port = Port()
     try:
+        # Create the data directory.
         if AS_POSTGRES:
             shutil.chown(folder, "postgres")
         options = [
@@ -53,10 +61,14 @@ def running_postgres(*, durable: bool = False) -> Iterator[str]:
             "--no-sync",
             f"--wal-segsize={16 if durable else 1}",
         ]
-        subprocess.run([*start, initdb, *options, folder], check=True, stdout=subprocess.DEVNULL, cwd="/")
+        subprocess.run([*launcher, initdb, *options, folder], check=True, stdout=subprocess.DEVNULL, cwd="/")
+
         settings = [f"port={port.number}", "listen_addresses=127.0.0.1", "unix_socket_directories=", f"fsync={durable}"]
-        words = [*start, server, "-D", folder, *(word for each in settings for word in ("-c", each))]
-        with open(f"{folder}/log", "w") as log, subprocess.Popen(words, stderr=log, cwd="/") as process:
+        argv = [*launcher, server, "-D", folder]
+        for setting in settings:
+            argv += ["-c", setting]
+
+        with open(f"{folder}/log", "w") as log, subprocess.Popen(argv, stderr=log, cwd="/") as process:
             address = f"postgres@127.0.0.1:{port.number}"
             try:
                 until(lambda: _answers(f"postgresql://{address}/postgres"), "PostgreSQL answers")

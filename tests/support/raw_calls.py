@@ -8,4 +8,6 @@ from coord._wire.methods import Method
 
 
 def raw_call(client: Any, method: Method, request: Any) -> Any:
-    return client._caller.run(Call(method, request, lambda response: response, write=True), DEFAULT)
+    """Send a protobuf request as a write, with the client's default timeout, and return the protobuf response."""
+    call = Call(method, request, lambda response: response, write=True)
+    return client._caller.run(call, DEFAULT)

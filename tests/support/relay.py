@@ -13,13 +13,20 @@ import grpc
 
 from coord._wire import methods, rpc_pb2, statuses
 
-NEW_TERM, NO_LEADER = "new term", "no leader"
-SAME_TERM, NO_HEADER, ERROR, NO_RESPONSE = "same term", "no header", "error", "no response"
+# The values of `Relay.report`.
+NEW_TERM = "new term"
+NO_LEADER = "no leader"
+SAME_TERM = "same term"
+NO_HEADER = "no header"
+ERROR = "error"
+NO_RESPONSE = "no response"
 
-_STREAMS = methods.WATCH.path, methods.LEASE_KEEP_ALIVE.path
+_STREAMS = (methods.WATCH.path, methods.LEASE_KEEP_ALIVE.path)
 
 
 class Request(NamedTuple):
+    """A unary request, with its serialized message and the client's address."""
+
     path: str
     message: bytes
     metadata: dict[str, str]
@@ -33,10 +40,14 @@ class Request(NamedTuple):
 
 
 def _writes(txn: rpc_pb2.TxnRequest) -> bool:
-    return any(
-        _writes(op.request_txn) if op.HasField("request_txn") else not op.HasField("request_range")
-        for op in (*txn.success, *txn.failure)
-    )
+    """Whether either branch has a write, at any depth."""
+    for op in (*txn.success, *txn.failure):
+        if op.HasField("request_txn"):
+            if _writes(op.request_txn):
+                return True
+        elif not op.HasField("request_range"):
+            return True
+    return False
 
 
 class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
@@ -56,13 +67,16 @@ class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
         self.withholds: Callable[[Request], bool] = lambda _: False
         self.patience = 1.0
         self.report = report
-        self.applies_first = self.leaderless = False
+        self.applies_first = False
+        self.leaderless = False
         self.abandoned: list[Request] = []
         self._withheld: list[Request] = []
+
         self._upstream = grpc.insecure_channel(target, [("grpc.enable_http_proxy", 0)])
         self._threads = ThreadPoolExecutor(256)
         self._server = grpc.server(self._threads, [self])
-        self.url = f"http://127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        port = self._server.add_insecure_port("127.0.0.1:0")
+        self.url = f"http://127.0.0.1:{port}"
         self._server.start()
 
     def close(self) -> None:
@@ -71,9 +85,10 @@ class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
         self._threads.shutdown()
 
     def sent(self, method: methods.Method) -> list[Request]:
-        return [each for each in self.requests if each.path == method.path]
+        return [request for request in self.requests if request.path == method.path]
 
     def deliver_late_copies(self) -> None:
+        """Forward the requests that the client has given up."""
         for request in self.abandoned:
             with contextlib.suppress(grpc.RpcError):  # its lease may have ended
                 self._forward(request)
@@ -90,18 +105,28 @@ class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
                 yield from stream
 
         call = self._upstream.stream_stream(path)
-        return until_cancelled(call(until_cancelled(messages), metadata=context.invocation_metadata()))
+        responses = call(until_cancelled(messages), metadata=context.invocation_metadata())
+        return until_cancelled(responses)
 
     def _unary(self, path: str, message: bytes, context: Any) -> bytes:
-        request = Request(path, message, dict(context.invocation_metadata()), context.peer())
+        """Record a unary request, and reject, withhold or forward it."""
+        request = Request(
+            path=path, message=message, metadata=dict(context.invocation_metadata()), connection=context.peer()
+        )
         self.requests.append(request)
+
+        # A client whose request is overdue checks the leader with MemberList.
         is_check = path == methods.MEMBER_LIST.path and bool(self._withheld)
-        if "hasleader" in request.metadata and (self.leaderless or (is_check and self.report == NO_LEADER)):
+        reports_no_leader = self.leaderless or (is_check and self.report == NO_LEADER)
+        if reports_no_leader and "hasleader" in request.metadata:
             context.abort(grpc.StatusCode.UNAVAILABLE, statuses.NO_LEADER.text)
+
         try:
             if is_check:
                 return self._check(request, context)
-            return self._withhold(request, context) if self.withholds(request) else self._forward(request)
+            if self.withholds(request):
+                return self._withhold(request, context)
+            return self._forward(request)
         except grpc.RpcError as error:
             context.abort(error.code(), error.details())
             raise
@@ -111,16 +136,24 @@ class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
         return bytes(call(request.message, metadata=tuple(request.metadata.items())))
 
     def _withhold(self, request: Request, context: Any) -> bytes:
-        response = self._forward(request) if self.applies_first else None
+        """Delay the response for `patience` seconds, or until the client gives up."""
+        response = None
+        if self.applies_first:
+            response = self._forward(request)
+
         self._withheld.append(request)
         cancelled = _wait_for_cancellation(context, self.patience)
         self._withheld.remove(request)
+
         if cancelled:
             self.abandoned.append(request)
             return b""
-        return response or self._forward(request)
+        if response:
+            return response
+        return self._forward(request)
 
     def _check(self, request: Request, context: Any) -> bytes:
+        """Respond to a leader check as `report` says."""
         response = rpc_pb2.MemberListResponse.FromString(self._forward(request))
         if self.report == NEW_TERM:
             response.header.raft_term += 1
@@ -134,5 +167,8 @@ class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
 
 
 def _wait_for_cancellation(context: Any, seconds: float | None) -> bool:
+    """Return whether the client cancels the call within `seconds`."""
     ended = threading.Event()
-    return not context.add_callback(ended.set) or ended.wait(seconds)
+    if not context.add_callback(ended.set):  # the call has already ended
+        return True
+    return ended.wait(seconds)

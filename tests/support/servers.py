@@ -57,8 +57,14 @@ class ServerFailed(Exception):
     """The server failed to start or exited unexpectedly. The message ends with its log."""
 
 
+def release_of(kind: str) -> str:
+    """Return the release of a kind of etcd, such as "3.7" for "etcd37"."""
+    digits = kind.removeprefix("etcd")
+    return f"{digits[0]}.{digits[1]}"
+
+
 def command(kind: str) -> list[str]:
-    """Argument vector that starts a server of this kind, without flags.
+    """Return the argument vector that starts a server of this kind, without flags.
 
     Raises:
         ServerMissing: If the server is not installed.
@@ -69,8 +75,9 @@ def command(kind: str) -> list[str]:
         return [sys.executable, "-m", kind]
     if kind == "etcd34":
         return [_etcd34()]
+
     try:
-        return [str(golang.program("etcd", f"{kind[4]}.{kind[5]}"))]
+        return [str(golang.program("etcd", release_of(kind)))]
     except golang.GoMissing as missing:
         raise ServerMissing(str(missing)) from missing
 
@@ -88,12 +95,16 @@ def newest_etcd() -> str:
 
 @functools.cache
 def _etcd34() -> str:
+    """Return the path of etcd 3.4."""
     # Search all of PATH, since a newer release may precede Debian's.
-    for path in [os.environ.get("COORD_ETCD34", ""), *(f"{folder}/etcd" for folder in os.get_exec_path())]:
-        if os.access(path, os.X_OK):
-            shown = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
-            if shown.startswith("etcd Version: 3.4."):
-                return path
+    candidates = [os.environ.get("COORD_ETCD34", ""), *(f"{folder}/etcd" for folder in os.get_exec_path())]
+    for path in candidates:
+        if not os.access(path, os.X_OK):
+            continue
+        version = subprocess.run([path, "--version"], capture_output=True, text=True, check=False).stdout
+        if version.startswith("etcd Version: 3.4."):
+            return path
+
     raise ServerMissing("no etcd 3.4 on PATH or in COORD_ETCD34; Debian 12 has it: apt-get install etcd-server")
 
 
@@ -101,8 +112,11 @@ class Port:
     """A TCP port on 127.0.0.1 that is reserved against other test processes while this object is open."""
 
     def __init__(self) -> None:
+        # A test process reserves a port by locking the file of that name.
         directory = Path(tempfile.gettempdir()) / f"coord-test-ports-{user_name()}"
         directory.mkdir(mode=0o700, exist_ok=True)
+
+        # Try each port once, from a random start. Other programs ignore the locks, so it must be bindable too.
         offset = int.from_bytes(os.urandom(4), "big")
         for step in range(len(_PORTS)):
             number = _PORTS[(offset + step) % len(_PORTS)]
@@ -111,11 +125,13 @@ class Port:
                 self.number = number
                 return
             self.close()
+
         raise ServerFailed("no free port")
 
     def close(self) -> None:
         """Release the port."""
-        lock, self._lock = self._lock, None
+        lock = self._lock
+        self._lock = None
         if lock is not None:
             files.unlock(lock)
 
@@ -167,9 +183,13 @@ class ServerProcess:
         self.env = dict(env or {})
         self.probe = probe
         self.peers = peers
-        self.ports = [Port(), Port()]
-        self.endpoint = client_url or f"http://127.0.0.1:{self.ports[0].number}"
-        self.peer_url = f"http://127.0.0.1:{self.ports[1].number}"
+
+        client_port = Port()
+        peer_port = Port()
+        self.ports = [client_port, peer_port]
+        self.endpoint = client_url or f"http://127.0.0.1:{client_port.number}"
+        self.peer_url = f"http://127.0.0.1:{peer_port.number}"
+
         self.log_path = self.home / "log"
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -198,18 +218,25 @@ class ServerProcess:
         assert not self.running
         if flags is not None:
             self.flags = list(flags)
+
+        # The test's flags come last, so that they override the usual ones.
         argv = [*_die_with_parent(), *self.argv, *self._usual_flags(), *self.flags]
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(("ETCD_", "COORD_"))}
+
+        # Settings in the developer's shell must not reach the server.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "COORD_"))}
         environment |= {"PYTHONPATH": str(ROOT), **self.env}
+
         with open(self.log_path, "ab") as log:
             self.process = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, cwd=self.home
             )
+
         if wait:
             self.wait_ready()
         return self
 
     def _usual_flags(self) -> list[str]:
+        """Return the flags that give the server its own directory and ports."""
         flags = [
             f"--data-dir={self.data_dir}",
             f"--listen-client-urls={self.endpoint}",
@@ -217,15 +244,27 @@ class ServerProcess:
             # etcd derives its IDs from the peer URLs, so two servers in a test must not share them.
             f"--initial-advertise-peer-urls={self.peer_url}",
         ]
-        given = {flag.partition("=")[0]: flag.partition("=")[2] for flag in self.flags}
+
+        given: dict[str, str] = {}
+        for flag in self.flags:
+            name, _, value = flag.partition("=")
+            given[name] = value
+
+        # etcd always listens for peers. The bundled server gets a peer port only if the test needs one.
+        is_bundled = self.kind == "bundled"
+        has_member_list = "--initial-cluster" in given or "ETCD_INITIAL_CLUSTER" in self.env
         clustered = any(name.startswith(("--initial-cluster", "--discovery", "--join", "--peer")) for name in given)
-        if self.peers or clustered or "ETCD_INITIAL_CLUSTER" in self.env or self.kind != "bundled":
+        if self.peers or clustered or has_member_list or not is_bundled:
             flags.append(f"--listen-peer-urls={self.peer_url}")
-        reported = "--initial-cluster" in given or "ETCD_INITIAL_CLUSTER" in self.env
-        if not reported and self.kind != "bundled":  # on its own, it does not bootstrap a cluster
-            flags.append(f"--initial-cluster={given.get('--name', 'default')}={self.peer_url}")
-        # 3.4 writes unstructured text by default
-        return [*flags, "--logger=zap"] if self.kind.startswith("etcd") else flags
+
+        # Without a list of members, etcd must found a cluster of one. The bundled server needs no list for that.
+        if not has_member_list and not is_bundled:
+            member_name = given.get("--name", "default")
+            flags.append(f"--initial-cluster={member_name}={self.peer_url}")
+
+        if self.kind.startswith("etcd"):
+            flags.append("--logger=zap")  # 3.4 writes unstructured text by default
+        return flags
 
     def wait_ready(self, seconds: float = _READY_SECONDS) -> None:
         """Wait until a linearizable read succeeds.
@@ -235,7 +274,10 @@ class ServerProcess:
         """
         if not self.probe:
             return
+
         deadline = time.monotonic() + seconds
+
+        # Reconnect quickly, and do not inherit the backoff of another channel to the same address.
         options = [
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.initial_reconnect_backoff_ms", 50),
@@ -245,6 +287,7 @@ class ServerProcess:
         with grpc.insecure_channel(self.target, options=options) as channel:
             read = channel.unary_unary("/etcdserverpb.KV/Range")
             request = rpc_pb2.RangeRequest(key=b"ready?").SerializeToString()
+
             while True:
                 try:
                     read(request, timeout=0.5, wait_for_ready=True)
@@ -285,7 +328,10 @@ class ServerProcess:
     def restart(self) -> None:
         """Stop, then start on the same data directory and port."""
         # etcd 3.7 takes six seconds to stop while clients are connected, which exceeds many TTLs.
-        self._end(signal.SIGTERM if self.kind == "bundled" else signal.SIGKILL)
+        if self.kind == "bundled":
+            self._end(signal.SIGTERM)
+        else:
+            self._end(signal.SIGKILL)
         self.start()
 
     def crash(self) -> None:
@@ -294,13 +340,16 @@ class ServerProcess:
         self.start()
 
     def lose_data(self) -> None:
-        """Delete the stopped server's data directory, so that it starts as a new server."""
-        self.data_dir.rename(self.home / f"lost-{len(list(self.home.iterdir()))}")
+        """Move the stopped server's data directory away, so that it starts as a new server."""
+        unused_number = len(list(self.home.iterdir()))
+        self.data_dir.rename(self.home / f"lost-{unused_number}")
 
     def _end(self, number: int) -> int:
+        """Send a signal if the process still runs, wait for it to exit, and return its exit status."""
         assert self.process is not None
         if self.process.poll() is None:
             self.process.send_signal(number)
+
         try:
             return self.process.wait(_STOP_SECONDS)
         except subprocess.TimeoutExpired as error:
@@ -310,10 +359,12 @@ class ServerProcess:
 
     def log(self) -> str:
         """Return everything that the server wrote to stdout and stderr, across restarts."""
-        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+        if not self.log_path.exists():
+            return ""
+        return self.log_path.read_text(errors="replace")
 
     def log_tail(self, lines: int = 30) -> str:
-        """The last lines of the log."""
+        """Return the last lines of the log."""
         return "\n".join(self.log().splitlines()[-lines:])
 
     def close(self) -> None:
@@ -322,6 +373,7 @@ class ServerProcess:
             self.process.kill()
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(_STOP_SECONDS)
+
         for port in self.ports:
             port.close()
         shutil.rmtree(self.home, ignore_errors=True)
@@ -340,14 +392,16 @@ class LastingThread(threading.Thread):
 
 
 def _die_with_parent() -> list[str]:
-    """No server outlives a killed test run.
-
-    The kernel sends the signal when the *thread* that spawned the server exits.
-    """
+    """Return the prefix for a server's command that keeps it from outliving a killed test run, if there is one."""
     setpriv = shutil.which("setpriv")
-    spawning = threading.current_thread()
-    if setpriv is None or not (spawning is threading.main_thread() or isinstance(spawning, LastingThread)):
+    if setpriv is None:
         return []
+
+    # The kernel sends the signal when the *thread* that spawned the server exits, which could be too early.
+    thread = threading.current_thread()
+    if thread is not threading.main_thread() and not isinstance(thread, LastingThread):
+        return []
+
     return [setpriv, "--pdeathsig", "KILL"]
 
 
@@ -373,7 +427,7 @@ def running(
 
 @contextmanager
 def running_cluster(kind: str, size: int = 3, *, flags: Sequence[str] = ()) -> Iterator[list[ServerProcess]]:
-    """A started cluster of members named m0, m1, ….
+    """Run a cluster of members named m0, m1, … for the duration of a `with` block.
 
     Raises:
         ServerMissing: If the server is not installed.
@@ -384,6 +438,8 @@ def running_cluster(kind: str, size: int = 3, *, flags: Sequence[str] = ()) -> I
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
         for number, member in enumerate(members):
             member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *flags], wait=False)
+
+        # Wait only now, because no member is ready before the others have started.
         for member in members:
             member.wait_ready()
         yield members
@@ -403,6 +459,7 @@ def leader_of(members: Sequence[ServerProcess], seconds: float = _READY_SECONDS)
         for member in members:
             if not member.running:
                 continue
+
             with coord.connect(member.endpoint, timeout=5) as client:
                 try:
                     status = client.status()
@@ -410,4 +467,5 @@ def leader_of(members: Sequence[ServerProcess], seconds: float = _READY_SECONDS)
                     continue
             if status.leader == status.header.member_id:
                 return member
+
     raise ServerFailed("no member leads")

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def no_threads() -> Iterator[None]:
-    """Ask for stacks that no machine has. Unlike RLIMIT_NPROC, this also works for root."""
+    """Make new threads fail, by asking for stacks that no machine has. Unlike RLIMIT_NPROC, this works for root."""
     before = threading.stack_size(2**60)
     try:
         yield
@@ -22,12 +22,12 @@ def no_descriptors() -> Iterator[None]:
     """Allow no new descriptor, even after another has been closed."""
     import resource  # Windows has none
 
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, before[1]))
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard_limit))  # only the standard streams
     try:
         yield
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft_limit, hard_limit))
 
 
 SHORTAGES = {"threads": no_threads, "descriptors": no_descriptors}

@@ -24,9 +24,9 @@ from tests.support.servers import ROOT
 
 
 class BrokenBackend:
-    timeout = None
-
     """Every transaction fails with the given error."""
+
+    timeout = None
 
     def __init__(self, error: CoordError) -> None:
         self.error = error
@@ -60,25 +60,25 @@ def test_unknown_outcomes_of_recipes_are_not_excused() -> None:
     assert not is_own_write(ExceptionGroup("tasks", [error, raised(backend.txn())]))
 
 
+def passed_tests(*properties: tuple[str, object]) -> dict[str, list[Any]]:
+    """Return pytest's statistics for `MIN_TESTS_WITH_FAULTS` tests that passed with these properties."""
+    report = SimpleNamespace(user_properties=list(properties))
+    return {"passed": [report] * MIN_TESTS_WITH_FAULTS}
+
+
 def test_runs_with_too_few_failures_are_rejected() -> None:
-    calm, with_faults = (
-        {
-            "passed": [SimpleNamespace(user_properties=[("server", "cluster"), ("with_faults", 1), *reported])]
-            * MIN_TESTS_WITH_FAULTS
-        }
-        for reported in ([], [("leader killed", 1), ("replays", 2)])
-    )
+    calm = passed_tests(("server", "cluster"), ("with_faults", 1))
     assert lacks_faults(counts(calm))
+
+    with_faults = passed_tests(("server", "cluster"), ("with_faults", 1), ("leader killed", 1), ("replays", 2))
     counted = counts(with_faults)
-    assert (counted["passed"], kills(counted), counted["replays"]) == (
-        MIN_TESTS_WITH_FAULTS,
-        MIN_TESTS_WITH_FAULTS,
-        2 * MIN_TESTS_WITH_FAULTS,
-    )
+    assert counted["passed"] == MIN_TESTS_WITH_FAULTS
+    assert kills(counted) == MIN_TESTS_WITH_FAULTS
+    assert counted["replays"] == 2 * MIN_TESTS_WITH_FAULTS
     assert not lacks_faults(counted)
-    assert not lacks_faults(
-        counts({"passed": [SimpleNamespace(user_properties=[("server", "bundled")])] * MIN_TESTS_WITH_FAULTS})
-    )
+
+    without_cluster = passed_tests(("server", "bundled"))
+    assert not lacks_faults(counts(without_cluster))
 
 
 def test_modules_are_selected_by_their_imports() -> None:

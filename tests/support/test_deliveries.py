@@ -6,13 +6,12 @@ import pytest
 
 from tests.e2e.load.deliveries import Answer, Change, Told, Written, faults, lost, out_of_turn
 
-A1, A2, B2, A4, B5 = (
-    Change(b"a", 1, b"x", 1, 1),
-    Change(b"a", 2, b"y", 1, 2),
-    Change(b"b", 2, b"y", 2, 1),
-    Change(b"a", 4, None),
-    Change(b"b", 5, b"z", 2, 2),
-)
+# Each change is named after its key and its revision.
+A1 = Change(b"a", 1, b"x", created=1, version=1)
+A2 = Change(b"a", 2, b"y", created=1, version=2)
+B2 = Change(b"b", 2, b"y", created=2, version=1)
+A4 = Change(b"a", 4, None)
+B5 = Change(b"b", 5, b"z", created=2, version=2)
 HISTORY = [A1, A2, B2, A4, B5]
 
 
@@ -46,15 +45,15 @@ def test_valid_deliveries_are_accepted(seen: Told) -> None:
         (stream(1, Answer(2, (A1, A2)), Answer(2, (B2,))), "not ordered: 2 came in an answer after 2"),
         (stream(1, Answer(1, (A1,)), Answer(5, (A4,))), "not reliable"),
         (stream(2, Answer(5, (A4,))), "not reliable"),
-        (stream(1, Answer(1, (Change(b"a", 1, b"other", 1, 1),))), "never happened"),
-        (stream(1, Answer(1, (A1,)), Answer(3, (Change(b"a", 3, b"q", 1, 3),))), "never happened"),
+        (stream(1, Answer(1, (Change(b"a", 1, b"other", created=1, version=1),))), "never happened"),
+        (stream(1, Answer(1, (A1,)), Answer(3, (Change(b"a", 3, b"q", created=1, version=3),))), "never happened"),
         (stream(1, Answer(1, (A1,)), Answer(2), Answer(2, (A2, B2))), "a bookmark ahead"),
         (stream(3, Answer(4)), "a bookmark ahead"),
         (stream(1, Answer(0, (A1,))), "an answer of revision 0"),
     ],
 )
 def test_invalid_deliveries_are_reported(seen: Told, fault: str) -> None:
-    assert any(fault in each for each in faults(seen, HISTORY))
+    assert any(fault in message for message in faults(seen, HISTORY))
 
 
 def test_missing_parts_of_acknowledged_writes_are_reported() -> None:
@@ -65,7 +64,14 @@ def test_missing_parts_of_acknowledged_writes_are_reported() -> None:
 
 
 def test_leases_that_expire_in_the_wrong_order_are_reported() -> None:
-    ends = [Change(b"s", 1, b"", 1, 1), Change(b"l", 2, b"", 2, 1), Change(b"s", 3, None), Change(b"l", 4, None)]
+    # Key s has the short lease, and key l the long one.
+    ends = [
+        Change(b"s", 1, b"", created=1, version=1),
+        Change(b"l", 2, b"", created=2, version=1),
+        Change(b"s", 3, None),
+        Change(b"l", 4, None),
+    ]
+
     assert list(out_of_turn({b"s": b"l"}, ends)) == []
     assert list(out_of_turn({b"s": b"l"}, ends[:3])) == []
     assert list(out_of_turn({b"l": b"s"}, ends)) != []

@@ -8,11 +8,11 @@ from tests.e2e.support.registers import FOREVER, Call, is_linearizable
 
 
 def write(value: str, began: float, ended: float) -> Call:
-    return Call("k", value, None, began, ended)
+    return Call(key="k", write=value, read=None, began=began, ended=ended)
 
 
 def read(value: str | None, began: float, ended: float) -> Call:
-    return Call("k", None, value, began, ended)
+    return Call(key="k", write=None, read=value, began=began, ended=ended)
 
 
 @pytest.mark.parametrize(

@@ -9,5 +9,6 @@ class TooSlow(Exception):
 
 def check_elapsed(since: float, limit: float, what: str) -> None:
     """Raise `TooSlow` if `limit` seconds have passed since the `time.monotonic` value `since`."""
-    if (elapsed := time.monotonic() - since) >= limit:
+    elapsed = time.monotonic() - since
+    if elapsed >= limit:
         raise TooSlow(f"{what} took {elapsed:.1f} s, and the limit is {limit:g} s")

@@ -11,16 +11,18 @@ from coord.errors import CallTimeout, CoordError, Unavailable
 
 PATIENCE: Final = 20.0
 
+_POLL_SECONDS: Final = 0.02
+
 T = TypeVar("T")
 
 
 def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) -> Any:
     """Wait until the condition holds, and return its value."""
     deadline = time.monotonic() + seconds
-    while not (found := condition()):
+    while not (value := condition()):
         assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for: {what}"
-        threading.Event().wait(0.02)
-    return found
+        threading.Event().wait(_POLL_SECONDS)
+    return value
 
 
 def sooner_or_later(
@@ -39,7 +41,7 @@ def sooner_or_later(
             if time.monotonic() > deadline:
                 print(f"timed out after {seconds} s waiting for: {what}")
                 raise
-        threading.Event().wait(0.02)
+        threading.Event().wait(_POLL_SECONDS)
 
 
 def answered(work: Callable[[], T]) -> T:
@@ -64,6 +66,7 @@ def in_thread(work: Callable[[], Any]) -> Callable[[], Any]:
     def join() -> Any:
         thread.join(PATIENCE)
         assert not thread.is_alive(), "the thread does not end"
+
         if errors:
             raise errors[0]
         return outcome[0]
