@@ -203,6 +203,7 @@ nav:
       - reference/versioning.md
       - Changelog: reference/changelog.md
       - contributing/index.md
+      - contributing/style.md
       - contributing/client-internals.md
 
   - Why coord:

@@ -53,7 +53,7 @@ def measure(run: Run) -> None:
 def sample(workload: Workload, seconds: float) -> Sample:
     with programs.coord_or_etcd(workload.server) as endpoint:
         shares = {timeout: asyncio.run(share_in_use(endpoint, workload, timeout, seconds)) for timeout in TIMEOUTS}
-    return {Figure(f"timeout={timeout}", "%", True): 100 * share for timeout, share in shares.items()}
+    return {Figure(f"timeout={timeout}", "%", higher_is_better=True): 100 * share for timeout, share in shares.items()}
 
 
 async def share_in_use(endpoint: str, workload: Workload, timeout: float, seconds: float) -> float:

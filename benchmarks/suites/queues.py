@@ -138,9 +138,12 @@ async def wake(library: Library, runs: asyncio.Queue[float], jobs: int) -> float
 
 
 WORKLOADS: dict[Figure, Callable[..., Awaitable[float]]] = {
-    **{Figure(f"concurrency {n}", "jobs per second", True): partial(drain, slots=n) for n in (1, 16, 64)},
-    Figure("enqueue, 1 task", "per second", True): partial(enqueue, tasks=1),
-    Figure("enqueue, 32 tasks", "per second", True): partial(enqueue, tasks=32),
+    **{
+        Figure(f"concurrency {n}", "jobs per second", higher_is_better=True): partial(drain, slots=n)
+        for n in (1, 16, 64)
+    },
+    Figure("enqueue, 1 task", "per second", higher_is_better=True): partial(enqueue, tasks=1),
+    Figure("enqueue, 32 tasks", "per second", higher_is_better=True): partial(enqueue, tasks=32),
     Figure("wake an idle worker", "ms"): wake,
 }
 

@@ -249,7 +249,7 @@ class PollingSupervisor(Supervisor):
         super().__init__()
         self._pipe = pipe
         self._known = [psutil.Process()]  # this process, followed by its descendants
-        os.set_inheritable(pipe, False)  # noqa: FBT003, RUF100  # it takes no keywords
+        os.set_inheritable(pipe, False)  # noqa: FBT003
         self._signals, wakeup = os.pipe()
         os.set_blocking(wakeup, False)
 

@@ -46,7 +46,7 @@ if sys.platform == "linux":
     def _wait_for_owner(name: str, on_wait: Callable[[], object]) -> bool:
         """Wait until the owner exits. Return False if it is not this user, since anyone can bind any name."""
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(0)  # non-blocking
+            connection.setblocking(False)  # noqa: FBT003
             if connection.connect_ex(name):
                 return False
 
@@ -55,7 +55,7 @@ if sys.platform == "linux":
                 return False
 
             on_wait()
-            connection.settimeout(None)
+            connection.setblocking(True)  # noqa: FBT003
             with suppress(ConnectionResetError):  # the connection is never accepted, and ends with the listener
                 connection.recv(1)
         return True

@@ -50,7 +50,7 @@ else:
             self._reader = _End(fileno=reader.detach())
             self._writer = _End(fileno=writer.detach())
             self._reader.setblocking(blocking)
-            self._writer.settimeout(0)  # non-blocking
+            self._writer.setblocking(False)  # noqa: FBT003
 
         def fileno(self) -> int:
             return self._reader.fileno()

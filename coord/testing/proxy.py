@@ -166,7 +166,7 @@ class Proxy:
 
     async def _connect(self, listening: socket.socket, client: socket.socket) -> None:
         """Connect a client to the server, and forward both directions until either side closes."""
-        client.settimeout(0)  # non-blocking
+        client.setblocking(False)  # noqa: FBT003
         try:
             await local_sockets.admit(listening, client)
         except OSError:

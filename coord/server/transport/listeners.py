@@ -53,7 +53,7 @@ def listen(url: Url) -> tuple[Url, list[socket.socket]]:
         url = Url(url.scheme, url.host, actual_port)
 
     for sock in sockets:
-        sock.settimeout(0)  # non-blocking
+        sock.setblocking(False)  # noqa: FBT003
         sock.listen(_BACKLOG)
     return url, sockets
 
@@ -87,7 +87,7 @@ async def accept(listening: socket.socket) -> socket.socket:
         except BlockingIOError:
             await readable(listening)
         else:
-            client.settimeout(0)  # non-blocking
+            client.setblocking(False)  # noqa: FBT003
             return client
 
 

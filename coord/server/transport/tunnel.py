@@ -42,7 +42,7 @@ class TlsChannel:
 
         self._listening, target = local_sockets.bind_unnamed()
         self._listening.listen()
-        self._listening.settimeout(0)  # non-blocking
+        self._listening.setblocking(False)  # noqa: FBT003
         accepting = asyncio.create_task(self._accept())
         accepting.add_done_callback(lambda _: self._listening.close())
         self._tasks = {accepting}
