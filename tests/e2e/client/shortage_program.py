@@ -48,6 +48,8 @@ async def worker(client: Any, other: coord.Client) -> Steps:
         await done(job.to_thread(int))
 
     client.queue("jobs", ttl=TTL).consume(callback(handle), concurrency=4).start()
+    jobs.put("before")
+    await until(lambda: not jobs.qsize())  # a shortage during its startup would make a blocking worker fail
     yield
     for number in range(10):
         jobs.put(number)

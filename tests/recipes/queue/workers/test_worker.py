@@ -279,6 +279,38 @@ def test_a_worker_that_cannot_replace_a_stuck_thread_keeps_trying(
     assert (attempts, refusals) == ([1, 2], [])
 
 
+@pytest.mark.parametrize("limit", [1, 5, 10, 13, 14])
+def test_a_worker_either_gets_all_its_threads_or_frees_them_and_fails(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
+    """It needs 14: its own, 8 handlers, the settler, and 4 for the client's lease and watch."""
+    mail = client.queue("mail")
+    mail.put("x")
+
+    start = threading.Thread.start
+    started: list[threading.Thread] = []
+
+    def start_within_limit(thread: threading.Thread) -> None:
+        if not thread.name.startswith(("coord-consume", "coord-spare")):
+            return start(thread)
+        if sum(other.is_alive() for other in started) >= limit:
+            raise RuntimeError("can't start new thread")
+        started.append(thread)
+        return start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_within_limit)
+    worker = mail.consume(lambda job: None, concurrency=8).start()
+
+    if limit == 14:
+        mail.join(PATIENCE)
+        assert sum(thread.is_alive() for thread in started) == 10
+    else:
+        with pytest.raises(RuntimeError, match="cannot start the threads for concurrency=8"):
+            worker.wait(timeout=PATIENCE)
+        assert not any(thread.is_alive() for thread in started)
+        assert mail.qsize() == 1
+
+
 def test_an_idle_worker_does_not_keep_the_variables_of_a_failed_handler(
     client: coord.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
