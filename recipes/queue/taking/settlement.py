@@ -82,6 +82,11 @@ class Claim:
         report = self.requeuer.report(self.entry, delay, failure.error, error)
         return settlement._replace(error=error, failure=report)
 
+    def undo(self) -> Settlement:
+        """Return the settlement that requeues the job as if it had never been taken."""
+        entry = self.entry._replace(attempts=self.entry.attempts - 1)
+        return self._settlement(self.requeuer.return_ops(entry))
+
     def _interrupt(self, error: BaseException) -> Settlement:
         """Return the settlement that requeues the job, and counts an interruption instead of an attempt."""
         entry = self.entry._replace(attempts=self.entry.attempts - 1, interruptions=self.entry.interruptions + 1)

@@ -1,0 +1,234 @@
+"""A worker claims its next job while the acknowledgement of the last one is in flight."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import coord
+from coord._core.waiting import Listeners
+from coord.errors import CallTimeout
+from coord.recipes.queue.storage import QueueKeys
+from coord.recipes.queue.taking.settlement import Settlement, settle
+from coord.recipes.queue.workers import attempt, dispatch
+from tests.support.waiting import PATIENCE, in_thread, until
+
+MOMENT = 0.2
+"""How long a test gives the worker to do something that it must not do."""
+
+
+class Network:
+    """Holds back the outcomes of handlers until it is opened.
+
+    Attributes:
+        held: The outcomes that have been held back.
+        undo_errors: What the next requests that give back a job raise.
+    """
+
+    def __init__(self) -> None:
+        self.held: list[Settlement] = []
+        self.undo_errors: list[BaseException] = []
+        self._is_open = False
+        self._opened = Listeners()
+
+    def open(self) -> None:
+        self._is_open = True
+        self._opened.notify()
+
+    async def settle(self, batch: Sequence[Settlement], deadline: float | None) -> list[bool]:
+        first = batch[0]
+        if first.deletes or first.error:
+            self.held += batch
+            await first.claim.hold.backend.wait_for(lambda: self._is_open, self._opened.add)
+        elif self.undo_errors:
+            raise self.undo_errors.pop()
+        return await settle(batch, None)
+
+
+class Scene:
+    """A queue, and a blocking or asyncio worker with a client of its own.
+
+    Attributes:
+        jobs: What the handler has received.
+        stop: Stops the worker, without waiting for it.
+    """
+
+    stop: Callable[[], object]
+    _join: Callable[[], object]
+
+    def __init__(self, stack: ExitStack, style: str) -> None:
+        self.client = stack.enter_context(coord.connect("memory://"))
+        self.mail = self.client.queue("mail")
+        self.network = Network()
+        self.jobs: list[Any] = []
+        self._stack = stack
+        self._style = style
+
+    @property
+    def runs(self) -> list[tuple[object, int]]:
+        """The item and the attempt of each call of the handler."""
+        return [(job.item, job.attempts) for job in self.jobs]
+
+    def start(self, concurrency: int = 1, **options: Any) -> None:
+        started = threading.Event()
+        address = self.client.endpoints[0]
+
+        def work() -> None:
+            with coord.connect(address) as own:
+                worker = own.queue("mail", **options).consume(self._handle, concurrency=concurrency).start()
+                self.stop = lambda: worker.stop(timeout=0)
+                started.set()
+                worker.wait()
+
+        async def async_work() -> None:
+            async with coord.aio.connect(address) as own:
+                worker = own.queue("mail", **options).consume(self._async_handle, concurrency=concurrency).start()
+                stopped = asyncio.Event()
+                loop = asyncio.get_running_loop()
+                self.stop = lambda: stopped.is_set() or loop.call_soon_threadsafe(stopped.set)
+                started.set()
+                await stopped.wait()
+                await worker.stop()
+
+        self._join = in_thread(work if self._style == "blocking" else lambda: asyncio.run(async_work()))
+        assert started.wait(PATIENCE)
+        self._stack.callback(self.finish)
+
+    def finish(self) -> None:
+        """Let the outcomes through, and wait until the worker has stopped."""
+        self.network.open()
+        self.stop()
+        self._join()
+
+    def wait_until_taken(self, count: int) -> None:
+        """Wait until this many jobs are claimed, and check that it stays so."""
+        until(lambda: self.network.held and self.mail.depth().taken == count, f"{count} jobs are claimed")
+        threading.Event().wait(MOMENT)
+        assert self.mail.depth().taken == count
+
+    def _handle(self, job: Any) -> None:
+        self.jobs.append(job)
+        if job.item == "fail" and job.attempts == 1:
+            raise KeyError("no luck")
+
+    async def _async_handle(self, job: Any) -> None:
+        self._handle(job)
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+    with ExitStack() as stack:
+        made = Scene(stack, request.param)
+        monkeypatch.setattr(dispatch, "settle", made.network.settle)
+        monkeypatch.setattr(dispatch, "EARLY_SECONDS", 10 * PATIENCE)
+        yield made
+
+
+def test_the_next_job_is_claimed_but_waits_for_the_acknowledgement(scene: Scene) -> None:
+    scene.mail.put_many(range(5))
+    scene.start()
+    scene.wait_until_taken(2)
+    assert scene.runs == [(0, 1)]
+
+    scene.network.open()
+    scene.mail.join(PATIENCE)
+    assert scene.runs == [(item, 1) for item in range(5)]
+
+
+def test_a_free_slot_does_not_wait_for_the_acknowledgement_of_another(scene: Scene) -> None:
+    scene.mail.put(0)
+    scene.start(concurrency=3)
+    until(lambda: scene.network.held, "the first job has finished")
+
+    scene.mail.put_many(range(1, 20))
+    until(lambda: len(scene.jobs) == 3 and scene.mail.depth().taken > 3, "all slots are in use")
+    threading.Event().wait(MOMENT)
+    assert len(scene.jobs) == 3
+    assert scene.mail.depth().taken <= 6
+
+
+def test_no_job_overtakes_a_failed_one(scene: Scene) -> None:
+    scene.mail.put_many(["fail", "next"])
+    scene.start(backoff=0)
+    scene.wait_until_taken(1)
+
+    scene.network.open()
+    scene.mail.join(PATIENCE)
+    assert scene.runs == [("fail", 1), ("fail", 2), ("next", 1)]
+
+
+def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement(scene: Scene) -> None:
+    scene.mail.put_many(range(3))
+    scene.start()
+    scene.wait_until_taken(2)
+
+    scene.stop()
+    scene.wait_until_taken(1)
+    scene.finish()
+    assert scene.runs == [(0, 1)]
+    assert scene.mail.depth().total == 2
+
+    with scene.mail.take() as job:
+        assert (job.item, job.attempts, job._claim.entry.interruptions) == (1, 1, 0)
+
+
+def test_giving_back_is_retried(scene: Scene) -> None:
+    scene.network.undo_errors += [CallTimeout("the server is unreachable")] * 2
+    scene.mail.put_many(range(2))
+    scene.start()
+    scene.wait_until_taken(2)
+
+    scene.stop()
+    until(lambda: len(scene.network.undo_errors) == 1, "the first request has failed")
+    scene.finish()
+    assert [(job.value, job.attempts) for job in scene.mail.waiting().jobs] == [(b"1", 0)]
+
+
+def test_a_slow_acknowledgement_leaves_the_early_job_to_others(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "EARLY_SECONDS", 0.01)
+    scene.mail.put_many(range(3))
+    scene.start()
+    returned_key = QueueKeys("mail").returned
+    returned = until(lambda: scene.client.get(returned_key), "a job is given back")
+
+    # The worker does not claim the job again.
+    scene.wait_until_taken(1)
+    assert scene.client.get(returned_key) == returned
+    with scene.mail.take() as job:
+        assert (job.item, job.attempts) == (1, 1)
+
+    scene.network.open()
+    scene.mail.join(PATIENCE)
+    assert scene.runs == [(0, 1), (2, 1)]
+
+
+def test_an_early_job_of_a_lost_lease_is_not_started(scene: Scene) -> None:
+    scene.mail.put_many(range(2))
+    scene.start(backoff=0)
+    scene.wait_until_taken(2)
+
+    scene.jobs[0]._hold.session.mark_lost("expired")
+    scene.network.open()
+    scene.mail.join(PATIENCE)
+    assert [attempts for item, attempts in scene.runs if item == 1] == [2]
+
+
+def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attempt, "LINGER_SECONDS", 0)
+    scene.mail.put_many(range(2))
+    scene.start(visibility_timeout=100)
+    scene.wait_until_taken(2)
+
+    backend = scene.jobs[0]._hold.backend
+    now = backend.now
+    monkeypatch.setattr(backend, "now", lambda: now() + 101)
+    scene.network.open()
+    scene.mail.join(PATIENCE)
+    assert scene.runs == [(0, 1), (1, 1)]
