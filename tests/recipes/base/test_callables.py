@@ -244,6 +244,20 @@ def test_leader_only_passes_the_guard_after_self(monkeypatch: pytest.MonkeyPatch
         assert worker.work(7) == worker.work.run(7) == Worker.work(worker, 7) == ("eu", "eu/7", 7)
 
 
+def test_a_class_can_adopt_the_run_of_a_leader_only_method() -> None:
+    with coord.connect("memory://") as client:
+
+        class Worker:
+            @client.election("x").leader_only
+            def work(self, leader: coord.Leadership) -> object:
+                return self
+
+            run: Any = vars(work)["run"]
+
+        worker = Worker()
+        assert worker.run.__self__ is worker
+
+
 def test_a_leader_only_method_remains_a_coroutine_function() -> None:
     async def main() -> None:
         async with coord.aio.connect("memory://") as client:
