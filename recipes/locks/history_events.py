@@ -103,9 +103,8 @@ class LockDecoder(Decoder):
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
         """Yield an event for each changed contender, and then one for each waiter that has become a holder."""
-        predecessors: dict[
-            WaitQueueId, str
-        ] = {}  # the queues that have changed, each with the holder that left, if any
+        # The queues that have changed, each with the holder that left, if any.
+        predecessors: dict[WaitQueueId, str] = {}
         for change in changes:
             known = self._contenders.get(change.item.key)
             if known is None:

@@ -146,8 +146,7 @@ class Watch(Checked):
             expired = WaitTimeout("timed out waiting for an event")
             if not seconds:
                 raise expired from None
-            error = run_blocking(timeout_error(self._backend, late, expired))
-            raise error from None
+            raise run_blocking(timeout_error(self._backend, late, expired)) from None
         except Compacted:
             if not self._resyncs:
                 raise
