@@ -35,6 +35,8 @@ CoordError
 ├── TxnConflict
 ├── NotOwner (RuntimeError, ValueError)
 ├── PutIncomplete
+├── JobFailed
+├── JobNotFound (LookupError)
 ├── OutOfBounds (ValueError)
 ├── AlreadyRunning
 ├── AlreadyDone
@@ -317,12 +319,12 @@ class ShardLost(LeaseLost):
 
 
 class JobLost(LeaseLost):
-    """A job was requeued while it was being processed. Another consumer may already have it.
+    """A job was requeued or cancelled while it was being processed. Another consumer may already have it.
 
     Stop working on the job. Make jobs idempotent, and increase the visibility timeout if they need more time.
 
     Attributes:
-        cause: As in `LeaseLost`, or "overdue" if the visibility timeout expired.
+        cause: As in `LeaseLost`, or "overdue" if the visibility timeout expired. A cancellation is "revoked".
         job: ID of the job.
         attempts: How many times the job had been delivered.
     """
@@ -453,6 +455,38 @@ class PutIncomplete(CoordError):
     in_doubt: int = 0
 
     outcome_known = False
+
+
+class JobFailed(CoordError):
+    """The awaited job has ended without being acknowledged. Its handler may have done a part of the work.
+
+    Report the failure. A dead job can be inspected with the queue's `job`, and run again with `revive`.
+
+    Attributes:
+        name: Name of the queue.
+        job: ID of the job.
+        cause: "dead", "cancelled", or "discarded", which includes a purge.
+        reason: Why the last attempt of a dead job failed; otherwise empty.
+    """
+
+    name: str = ""
+    job: str = ""
+    cause: str = ""
+    reason: str = ""
+
+
+class JobNotFound(CoordError, LookupError):
+    """The queue has no such job, and the server's history does not say how it has ended. It may have succeeded.
+
+    Check the ID and the queue's name. To know outcomes for longer, keep more history, or have the handler store them.
+
+    Attributes:
+        name: Name of the queue.
+        job: ID of the job.
+    """
+
+    name: str = ""
+    job: str = ""
 
 
 class OutOfBounds(CoordError, ValueError):

@@ -83,7 +83,7 @@ def dead(options: Options, name: str) -> None:
     output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "reason", "value"))
 
 
-@app.command(example="coord queue show mail 48de621ff02a28d2-2-000001")
+@app.command(example="coord queue show mail 48de621ff02a28d2-2-0000002a")
 @_name_argument
 @click.argument("job_id", metavar="ID", help="Id of the job.")
 @click.pass_obj
@@ -133,7 +133,7 @@ def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -
         sys.exit(1)
 
 
-@app.command(example="coord queue discard mail 48de621ff02a28d2-2-000001")
+@app.command(example="coord queue discard mail 48de621ff02a28d2-2-0000002a")
 @_name_argument
 @click.argument("ids", nargs=-1, required=True, help="Ids of jobs.")
 @click.pass_obj
@@ -145,6 +145,21 @@ def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
     _count(options, "discarded", len(ids) - len(refused))
     if refused:
         output.problem(f"coord queue: no such job, or it is running: {', '.join(refused)}")
+        sys.exit(1)
+
+
+@app.command(example="coord queue cancel mail 48de621ff02a28d2-2-0000002a")
+@_name_argument
+@click.argument("ids", nargs=-1, required=True, help="Ids of jobs.")
+@click.pass_obj
+def cancel(options: Options, name: str, ids: tuple[str, ...]) -> None:
+    """End waiting, delayed or running jobs. Exit status 1 if one of them is dead or does not exist."""
+    queue = _queue(options.connect(), name)
+    ended = [job_id for job_id in ids if not queue.cancel(job_id)]
+
+    _count(options, "cancelled", len(ids) - len(ended))
+    if ended:
+        output.problem(f"coord queue: no such job, or it is dead: {', '.join(ended)}")
         sys.exit(1)
 
 

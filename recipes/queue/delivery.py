@@ -50,7 +50,7 @@ class Delivery(_Replacements, Generic[J]):
         Raises:
             QueueEmpty: If no job became available in time.
             CallTimeout: If the server is unreachable.
-            JobLost: On leaving the block, if the job was requeued in the meantime.
+            JobLost: On leaving the block, if the job was requeued or cancelled in the meantime.
         """
         return self._take(timeout)
 
@@ -70,7 +70,7 @@ class AsyncDelivery(_Replacements, Generic[A]):
         Raises:
             QueueEmpty: If no job became available in time.
             CallTimeout: If the server is unreachable.
-            JobLost: On leaving the block, if the job was requeued in the meantime.
+            JobLost: On leaving the block, if the job was requeued or cancelled in the meantime.
         """
         return PendingJob(self._take(timeout))
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from coord._core.model import KeyValue
+from coord.errors import Compacted
 from coord.ops import Get, Txn
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import READ_BATCH, Retrier, read_keys
@@ -132,10 +134,16 @@ async def find_job(keys: QueueKeys, job: str, retrier: Retrier) -> JobInfo | Non
 
 async def locate_job(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue | None, dict[bytes, int], int]:
     """Return the key that holds a job's state, if any, the consumers' leases by job ID, and the revision of both."""
+    while True:
+        with suppress(Compacted):  # the search reads at one revision, which a compaction can remove between its pages
+            return await _locate(keys, job, retrier)
+
+
+async def _locate(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue | None, dict[bytes, int], int]:
     read_claims = Get(*all_of(keys.claims + b"/"))
     count_content = Get(keys.job_key(job), count_only=True)
     read_taken = Get(keys.taken_key(job))
-    read_dead = Get(keys.dead + job.encode())
+    read_dead = Get(keys.dead_key(job))
     result = await retrier.txn(Txn(then=(read_claims, count_content, read_taken, read_dead)))
     claims, content, taken, dead = map(result.range, range(4))
     revision = result.header.revision

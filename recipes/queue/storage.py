@@ -34,6 +34,7 @@ class QueueKeys:
         producer_queue: The wait queue of producers to a bounded queue.
         receipts: The receipts of producers.
         returned: Rewritten whenever a job is requeued, so that transactions can compare its revision.
+        cancels: The ID of the job that was cancelled last, written by the transaction that deleted it.
         dedup_keys: ``seen/<key>`` maps a deduplication key to its job.
         dedup_expiries: ``fades/<until>-<key>`` indexes the deduplication keys by expiry time.
         unique_keys: ``unique/<key>`` maps a unique key to its job, until that is finished or dead.
@@ -57,6 +58,7 @@ class QueueKeys:
         self.producer_queue: Final = self.root + b"room"
         self.receipts: Final = self.root + b"puts"
         self.returned: Final = self.root + b"returns"
+        self.cancels: Final = self.root + b"cancels"
         self.dedup_keys: Final = self.root + b"seen/"
         self.dedup_expiries: Final = self.root + b"fades/"
         self.unique_keys: Final = self.root + b"unique/"
@@ -70,6 +72,27 @@ class QueueKeys:
     def taken_key(self, job: str) -> bytes:
         """Return the key of a job in progress."""
         return self.taken_jobs + job.encode()
+
+    def dead_key(self, job: str) -> bytes:
+        """Return the key of a dead job."""
+        return self.dead + job.encode()
+
+    def claim_of(self, taken: KeyValue) -> bytes | None:
+        """Return the key of the claim that the key of a job in progress names; None for any other key."""
+        parsed = parse_entry(taken.value)
+        if parsed is None:
+            return None
+
+        _, fields = parsed
+        name = fields.get("by")
+        if not isinstance(name, str):
+            return None
+        return self.claims + b"/" + name.encode()
+
+    def receipt_of(self, job: str) -> bytes:
+        """Return the key of the receipt with which a job was enqueued. Its name is the start of the job's ID."""
+        lease_and_ticket = job.split("-")[:2]
+        return self.receipts + b"/" + "-".join(lease_and_ticket).encode()
 
     def ready_key(self, entry: QueueEntry) -> bytes:
         """Return the key of a ready job."""
@@ -136,6 +159,13 @@ def _delete_name(key: bytes, entry: QueueEntry) -> Txn:
     """Return the transaction that deletes a unique key or a task name, unless it now refers to another job."""
     refers_to_job = Compare(key, Attribute.VALUE, Relation.EQUAL, entry.job.encode())
     return Txn(compares=(refers_to_job,), then=(Delete(key),))
+
+
+@none_if_invalid
+def parse_job_revision(job: str) -> int | None:
+    """Return the revision in a job's ID, which precedes its put. In an ID of coord 1.2, that number is a count."""
+    _lease, _ticket, number, *_position = job.split("-")
+    return int(number, 16)
 
 
 class QueueEntry(NamedTuple):

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from coord import ops
-from coord._backend.shared_leases import forget_shared_leases, shared_lease
+from coord._backend.shared_leases import write_expiring
 from coord._client import calls, server_address
 from coord._client._blocking.auth import Auth
 from coord._client._blocking.caller import Caller
@@ -49,7 +49,7 @@ from coord._core.txn_builder import TxnBuilder
 from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord._core.watch_spec import WatchSpec
-from coord.errors import LeaseNotFound, PermissionDenied, UsageError
+from coord.errors import PermissionDenied, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._base.recipe import client_deadline
 from coord.recipes._blocking._methods import Recipes
@@ -290,18 +290,10 @@ class Client(ClientBase, Recipes):
 
         if lease or keep_lease:
             raise UsageError("pass only one of lease, keep_lease and ttl")
-        return self._write_expiring(request, ttl_seconds(ttl), client_deadline(self, timeout))
 
-    def _write_expiring(self, request: ops.Put, ttl: float, deadline: float | None) -> PutResult:
-        """Write a key on a shared lease. If that lease turns out to be gone, try again with a new one."""
-        backend = self._backend
-        while True:
-            lease = run_blocking(shared_lease(backend, (request.key,), ttl, deadline))
-            remaining = None if deadline is None else max(0.0, deadline - backend.now())
-            try:
-                return self.write(request._replace(lease=lease), timeout=remaining)
-            except LeaseNotFound:
-                forget_shared_leases(backend)
+        write = as_coroutine(self.write)
+        deadline = client_deadline(self, timeout)
+        return run_blocking(write_expiring(self._backend, request, ttl_seconds(ttl), deadline, write))
 
     def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
         """Like `put`, but for a request built with `coord.ops`.

@@ -19,6 +19,7 @@ _PREDICATES: Final = {
     "retry": "retried job {target} of {name}",
     "retry-all": "retried the dead jobs of {name}",
     "discard": "discarded job {target} of {name}",
+    "cancel": "cancelled job {target} of {name}",
     "undrain": "removed the drain of {target} of {name}",
     "revoke": "revoked lease {name}",
 }

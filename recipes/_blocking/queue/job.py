@@ -31,7 +31,7 @@ class Job(JobBase[ItemT], Guard):
         """Acknowledge the job, which removes it from the queue.
 
         Raises:
-            JobLost: If the job was lost. Another consumer may process it again.
+            JobLost: If the job was cancelled, or was lost and may be processed again by another consumer.
             NotOwner: If the job has already been acknowledged or requeued.
             CallTimeout, OutcomeUnknown: If the server is unreachable. The call can be retried.
         """

@@ -24,7 +24,7 @@ from coord.recipes._base.recipe import Named, PerBackend, RecipeClient, client_d
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._base.timeouts import AcquireOptions, WaitLimit, wait_limit, wait_on
 from coord.recipes._blocking.queue.job import Job
-from coord.recipes.queue.admin import discard_job, purge_jobs, revive_job
+from coord.recipes.queue.admin import cancel_job, discard_job, purge_jobs, revive_job
 from coord.recipes.queue.backoff import Backoff
 from coord.recipes.queue.delivery import Delivery
 from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
@@ -32,6 +32,7 @@ from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate
 from coord.recipes.queue.items import ItemModel, encode_item
 from coord.recipes.queue.job import ItemT
 from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
+from coord.recipes.queue.outcome import wait_for_job
 from coord.recipes.queue.producer import NewJob, Producer, batches
 from coord.recipes.queue.queue import MAX_PAGE_SIZE, _check_gate, _new_job, _unique
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
@@ -249,6 +250,27 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         run_blocking(wait_on(self, timeout, wait_until_done))
         return True
 
+    def wait(self, job_id: str, *, timeout: Duration | None = None) -> Literal[True]:
+        """Wait until one job has been acknowledged, and return True. The wait continues through delays and retries.
+
+        Any process can wait for a job, also after it has ended, until the server compacts that part of its history.
+        Neither a timeout nor an interruption cancels the job.
+
+        Provisional: it may change in a minor release.
+
+        Args:
+            job_id: The ID that `put` returned.
+            timeout: Seconds to wait. None waits forever, and 0 does not wait.
+
+        Raises:
+            JobFailed: If the job is dead, or was cancelled, discarded or purged.
+            JobNotFound: If there is no such job, and the server's history does not say how it has ended.
+            WaitTimeout: If the job is still waiting, delayed or running after `timeout` seconds.
+            CallTimeout: If the server is unreachable.
+        """
+        run_blocking(wait_on(self, timeout, partial(wait_for_job, self._keys, job_id)))
+        return True
+
     __contains__ = None  # otherwise `in` would iterate and consume jobs
 
     def __iter__(self) -> Iterator[Job[ItemT]]:
@@ -415,6 +437,23 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         if discarded:
             self._record("discard", job_id)
         return discarded
+
+    def cancel(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
+        """Delete a waiting, delayed or running job. Finding it takes as long as in `job`.
+
+        The job is never delivered or acknowledged again. Its consumer loses it, and its fenced writes fail
+        immediately. This method does not wait for the handler to stop.
+
+        Returns:
+            False if the job has already ended or is dead, or if there is no such job.
+
+        Raises:
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        cancelled = run_blocking(cancel_job(self._keys, job_id, self._retrier(timeout)))
+        if cancelled:
+            self._record("cancel", job_id)
+        return cancelled
 
     def _record(self, action: str, job_id: str = "") -> None:
         """Add an operator's action to the queue's history."""

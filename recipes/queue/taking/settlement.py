@@ -177,9 +177,13 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
     except LeaseLost:
         return [False] * len(batch)
 
-    revisions = [result.header.revision for result in results if result.succeeded]
-    if revisions:
-        first.on_settled(revisions[-1])
+    revision = 0
+    for settlement, result in zip(batch, results, strict=True):
+        if result.succeeded:
+            revision = result.header.revision
+            settlement.claim.unconfirmed.clear()  # the claim still existed, so no earlier request was applied
+    if revision:
+        first.on_settled(revision)
 
     settled = [settlement.was_applied(result) for settlement, result in zip(batch, results, strict=True)]
     for ticket in compress(tickets, settled):

@@ -123,6 +123,12 @@ def test_queue_discard(cli, endpoint, prefix):
     assert cli("queue", "discard", "mail", first, "unknown")[:2] == (1, "discarded 1\n")
 
 
+def test_queue_cancel(cli, endpoint, prefix):
+    job_id = cli("queue", "put", "mail", "x")[1].strip()
+    assert cli("queue", "cancel", "mail", job_id, "unknown")[:2] == (1, "cancelled 1\n")
+    assert f"cancelled job {job_id} of mail" in cli("history", "mail")[1]
+
+
 def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefix):
     hostile = "x\x1b]0;title\x07\x9b2J\r\u202e"
     with coord.connect(endpoint, namespace=prefix) as client:

@@ -102,7 +102,7 @@ def adapt(example: str, name: str, client: coord.Client, url: str) -> str:
         lease = client.lease.grant(60).id
         client.put(f"invoices/{lease:x}", "", lease=lease)
         example = re.sub("[0-9a-f]{16}", f"{lease:x}", example)
-    if name in ("queue show", "queue discard"):
+    if name in ("queue show", "queue discard", "queue cancel"):
         example = re.sub(r"[0-9a-f]{16}\S+", client.queue("mail").put("hello"), example)
     if name == "move-leader":
         example = re.sub("[0-9a-f]{16}", f"{client.members()[0].id:x}", example)

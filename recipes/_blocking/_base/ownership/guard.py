@@ -7,9 +7,10 @@ import math
 from collections.abc import Callable
 from typing import Literal
 
-from coord._core import clock
+from coord._backend.shared_leases import write_expiring
+from coord._core import clock, ops
 from coord._core.callables import call, check_inline
-from coord._core.coroutines import run_blocking
+from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero, timeout_seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, LeaseState, TxnResult
@@ -81,9 +82,21 @@ class Guard(BlockGuard):
         """Start a transaction that commits only while the guard is held: ``held.txn().put("k", "v").commit()``."""
         return FencedTxn(self)
 
-    def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Write one key if the guard is still held. See `FencedTxn.commit` for the exceptions."""
-        return self.txn().put(key, value).commit(timeout=timeout)
+    def put(
+        self, key: str | bytes, value: str | bytes = b"", *, ttl: Duration | None = None, timeout: Timeout = DEFAULT
+    ) -> TxnResult:
+        """Write one key if the guard is still held. See `FencedTxn.commit` for the exceptions.
+
+        With `ttl`, the key is deleted after that many seconds, as with the client's `put`. It outlives the guard.
+        """
+        if ttl is None:
+            return self.txn().put(key, value).commit(timeout=timeout)
+
+        self.check()  # first, so that an outage reports the loss instead of a timeout of the lease request
+        backend = self._hold.backend
+        deadline = call_deadline(backend, timeout)
+        write = as_coroutine(lambda request, timeout: self.txn().then(request).commit(timeout=timeout))
+        return run_blocking(write_expiring(backend, ops.put(key, value), ttl_seconds(ttl), deadline, write))
 
     def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a blocking function under this guard and return its result.

@@ -1,0 +1,119 @@
+"""Waiting for a job, leaving a result and cancelling, on every server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+import coord
+from coord.errors import JobFailed, JobLost, WaitTimeout
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, answered, in_thread, until
+
+
+@pytest.fixture(params=KINDS)
+def f(request: pytest.FixtureRequest, server: ServerProcess, prefix: bytes) -> Iterator[AnyClient]:
+    with any_client(request.param, server.endpoint, namespace=prefix, timeout=PATIENCE) as made:
+        yield made
+
+
+def retry_and_ack(mail: coord.Queue, _job_id: str) -> None:
+    mail.take().nack(delay=0.01)
+    mail.take().ack()
+
+
+def kill(mail: coord.Queue, _job_id: str) -> None:
+    mail.take().nack(delay=0)
+    mail.take().nack(reason="no such user", retry=False)
+
+
+def kill_and_purge(mail: coord.Queue, job_id: str) -> None:
+    kill(mail, job_id)
+    assert not mail.cancel(job_id)
+    mail.purge(dead=True)
+
+
+def discard_orphan(mail: coord.Queue, job_id: str) -> None:
+    mail.take().release()
+    assert mail.discard(job_id)
+
+
+def cancel_delayed(mail: coord.Queue, job_id: str) -> None:
+    mail.take().nack(delay="1h")
+    assert mail.cancel(job_id)
+
+
+def cancel_running(mail: coord.Queue, job_id: str) -> None:
+    job = mail.take()
+    assert [mail.discard(job_id), mail.cancel(job_id), mail.cancel(job_id)] == [False, True, False]
+    with pytest.raises(JobLost):
+        job.put("result", ttl=60)
+    job.release()
+
+
+def delete_all_keys(mail: coord.Queue, _job_id: str) -> None:
+    job = mail.take()
+    client: Any = mail._client
+    client.delete("coord/queues/mail/", prefix=True)
+    job.release()
+
+
+ENDINGS: dict[str, tuple[Callable[[coord.Queue, str], object], tuple[str, str]]] = {
+    "acknowledged": (retry_and_ack, ("done", "")),
+    "dead": (kill, ("dead", "no such user")),
+    "dead and purged": (kill_and_purge, ("dead", "no such user")),
+    "purged": (lambda mail, _: mail.purge(), ("discarded", "")),
+    "discarded as an orphan": (discard_orphan, ("discarded", "")),
+    "deleted by hand": (delete_all_keys, ("discarded", "")),
+    "cancelled while ready": (coord.Queue.cancel, ("cancelled", "")),
+    "cancelled while delayed": (cancel_delayed, ("cancelled", "")),
+    "cancelled while running": (cancel_running, ("cancelled", "")),
+}
+
+
+def outcome(f: AnyClient, job_id: str, timeout: float) -> tuple[str, str]:
+    try:
+        assert f.do(f.client.queue("mail").wait(job_id, timeout=timeout)) is True
+    except JobFailed as failure:
+        error = failure
+    else:
+        return "done", ""
+
+    assert (error.name, error.job) == ("mail", job_id)
+    return error.cause, error.reason
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_an_early_and_a_late_waiter_agree(client: coord.Client, f: AnyClient, ending: str) -> None:
+    end, expected = ENDINGS[ending]
+    mail = client.queue("mail")
+    job_id = mail.put("x", unique_key="only")
+    with pytest.raises(WaitTimeout):
+        answered(lambda: outcome(f, job_id, timeout=0))
+
+    def end_once_awaited() -> None:
+        until(lambda: f.client._backend._hub._inboxes, "the job is watched")
+        end(mail, job_id)
+
+    ending_thread = in_thread(end_once_awaited)
+    early = outcome(f, job_id, timeout=PATIENCE)
+    ending_thread()
+
+    assert mail.put("x", unique_key="only") != job_id
+    assert early == outcome(f, job_id, timeout=0) == expected
+
+
+def test_a_result_outlives_its_job_and_its_client(client: coord.Client, f: AnyClient) -> None:
+    client.queue("mail").put("x")
+    job = f.do(f.client.queue("mail").take())
+    f.do(job.put("result", "42", ttl="1h"))
+    f.do(job.ack())
+    f.do(f.client.close())
+
+    result = client.get("result")
+    assert result is not None
+    assert result.value == b"42"
+    assert 3500 < client.lease.time_to_live(result.lease).remaining < 4200

@@ -1,0 +1,124 @@
+"""The requests of `wait` and `cancel`, and what a compaction does to them. The simulation covers their answers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coord.errors import JobLost, JobNotFound, OutcomeUnknown, WaitTimeout
+from coord.ops import Get, Txn
+from coord.recipes.queue import producer
+from tests.recipes.faults import lose_responses
+from tests.recipes.queue.test_queue import drain, mail_queue
+from tests.support.direct_backend import Sandbox
+
+
+def compact(sandbox: Sandbox) -> None:
+    sandbox.server.put(b"unrelated", b"")
+    sandbox.server.compact()
+
+
+def test_waiting_neither_polls_nor_writes(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
+    waiter = mail_queue(sandbox)
+    job_id = mail.put("x")
+    requests = sandbox.clients[1].requests
+
+    with pytest.raises(WaitTimeout):
+        waiter.wait(job_id, timeout=60)
+    assert len(requests) == 2  # the second one tells a timeout from an outage
+
+    # After the end, the search takes about one request for each doubling of the history.
+    drain(mail)
+    for _ in range(1000):
+        sandbox.server.put(b"unrelated", b"")
+    assert waiter.wait(job_id, timeout=0)
+    assert len(requests) <= 2 + 13
+    assert not any(isinstance(request, Txn) and request.writes for request in requests)
+
+
+def test_an_outcome_is_known_until_its_end_is_compacted(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
+    early, late = mail.put_many(["early", "late"])
+    mail.take().ack()
+    compact(sandbox)
+    mail.take().ack()
+
+    assert mail.wait(late)
+    for job_id in (early, "", "nonsense", "1-2-x", "1-2-ffffffff"):
+        with pytest.raises(JobNotFound) as unknown:
+            mail.wait(job_id)
+        assert (unknown.value.name, unknown.value.job) == ("mail", job_id)
+
+
+def test_a_job_with_a_count_in_its_id_can_be_awaited_while_it_exists(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    new_entries = producer._new_entries
+    monkeypatch.setattr(producer, "_new_entries", lambda job, receipt, _, slot: new_entries(job, receipt, 1, slot))
+    mail = mail_queue(sandbox)
+    waiter = mail_queue(sandbox)
+    job_id = mail.put("as coord 1.2 would")
+
+    sandbox.clients[1].while_waiting.append(lambda: drain(mail))
+    assert waiter.wait(job_id)
+
+
+def test_ids_stay_unique_if_a_restore_repeats_revisions(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "first")
+
+    # The producer has seen revisions that the store has lost.
+    own = mail._producer()
+    session, revision, seen_at = own._recent
+    own._recent = (session, revision + 5, seen_at)
+
+    ids = [mail.put(number) for number in range(10)]
+    assert ids == sorted(set(ids))
+
+
+@pytest.mark.parametrize("method", ["job", "discard", "cancel"])
+def test_looking_for_a_job_survives_a_compaction(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    mail = mail_queue(sandbox)
+    job_id = mail.put("x")
+    read = sandbox.clients[0].range
+    compactions = [compact, compact]
+
+    async def read_after_compaction(request: Get, *, deadline: float | None) -> Any:
+        if request.revision and compactions:
+            compactions.pop()(sandbox)
+        return await read(request, deadline=deadline)
+
+    monkeypatch.setattr(sandbox.clients[0], "range", read_after_compaction)
+    assert getattr(mail, method)(job_id)
+    assert not compactions
+
+
+def test_an_ack_does_not_guess_whether_a_cancellation_has_won(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox, "applied", "repeated", "cancelled")
+    other = mail_queue(sandbox)
+    client = sandbox.clients[0]
+
+    def cancel_another_and_compact() -> None:
+        other.cancel(other.put("another"))
+        compact(sandbox)
+
+    job = mail.take()
+    lose_responses(client, True, then=cancel_another_and_compact)
+    with pytest.raises(OutcomeUnknown):
+        job.ack()
+    job.release()
+
+    # A retry that succeeds needs no history.
+    job = mail.take()
+    lose_responses(client, False, then=cancel_another_and_compact)
+    job.ack()
+    assert isinstance(client.requests[-1], Txn)
+    assert client.requests[-1].writes
+
+    job = mail.take()
+    lose_responses(client, False, then=lambda: other.cancel(job.id))
+    with pytest.raises(JobLost):
+        job.ack()
