@@ -212,7 +212,9 @@ def test_an_early_job_of_a_lost_lease_is_not_started(scene: Scene) -> None:
     scene.start(backoff=0)
     scene.wait_until_taken(2)
 
-    scene.jobs[0]._hold.session.mark_lost("expired")
+    first = scene.jobs[0]
+    scene.client.lease.revoke(first.lease)
+    first._hold.session.mark_lost("expired")  # as the next renewal would
     scene.network.open()
     scene.mail.join(PATIENCE)
     assert [attempts for item, attempts in scene.runs if item == 1] == [2]
