@@ -45,6 +45,7 @@ class Balance:
         # sequence, so that a signal handler never sees a part of an update.
         self._schedule: tuple[Sequence[Instance], list[tuple[float, int]]] = ((), [])
         self._weights: tuple[Sequence[Instance], Sequence[Instance], list[int]] = ((), (), [])
+        self._keys: tuple[Sequence[Instance], list[bytes]] = ((), [])
 
     def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, Sized]) -> Instance:
         """Return the instance for the next request.
@@ -68,7 +69,7 @@ class Balance:
             case "sticky":
                 if key is None:
                     raise UsageError('balance="sticky" requires a key: call pick(key)')
-                return max(instances, key=lambda instance: _score(key, instance))
+                return self._sticky(instances, key)
         return self._weighted(instances)  # "weighted" and "zone_first"
 
     def _least_loaded(self, instances: Sequence[Instance], load: Mapping[bytes, Sized]) -> Instance:
@@ -99,6 +100,27 @@ class Balance:
             self._schedule = ((), [])  # a signal handler took this turn, so another instance's has been replaced
         return instances[index]
 
+    def _sticky(self, instances: Sequence[Instance], key: bytes) -> Instance:
+        """Choose the instance with the highest score for a routing key.
+
+        This is weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005). A key maps
+        to the same instance in every process, and a change remaps as few keys as possible.
+        """
+        known, instance_keys = self._keys
+        if instances is not known:
+            instance_keys = [instance.key for instance in instances]
+            self._keys = (instances, instance_keys)
+
+        hash_key = blake2b(key, digest_size=16).digest()  # BLAKE2 limits the length of its key
+        keyed_hash = blake2b(key=hash_key, digest_size=8)
+
+        scores = []
+        for instance, instance_key in zip(instances, instance_keys, strict=True):
+            instance_hash = keyed_hash.copy()  # faster than creating one
+            instance_hash.update(instance_key)
+            scores.append(_score(instance_hash.digest(), instance.weight))
+        return instances[scores.index(max(scores))]
+
     def _weighted(self, instances: Sequence[Instance]) -> Instance:
         """Choose at random by weight, within the caller's zone if it has any instances."""
         weighed, local, cumulative = self._weights
@@ -119,19 +141,12 @@ def _interval(instance: Instance) -> float:
     return 1 / min(instance.weight, _MAX_WEIGHT)
 
 
-def _score(key: bytes, instance: Instance) -> float:
-    """Return an instance's score for a routing key. The instance with the highest score gets the request.
-
-    This is weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005). A key maps to
-    the same instance in every process, and a change remaps as few keys as possible.
-    """
-    hash_key = blake2b(key, digest_size=16).digest()  # BLAKE2 limits the length of its key
-    digest = blake2b(instance.key, key=hash_key, digest_size=8).digest()
-
+def _score(digest: bytes, weight: int) -> float:
+    """Return an instance's score, given the hash of its key and the routing key."""
     # Map the digest to a number strictly between 0 and 1. Rounding may make it 1, whose logarithm is 0.
     uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64
     uniform = min(uniform, 1.0 - 2.0**-53)
-    return min(instance.weight, _MAX_WEIGHT) / -math.log(uniform)
+    return min(weight, _MAX_WEIGHT) / -math.log(uniform)
 
 
 FIRST_EJECTION_SECONDS: Final = 5.0

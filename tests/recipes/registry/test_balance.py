@@ -114,6 +114,13 @@ def test_sticky_only_moves_keys_to_a_heavier_instance() -> None:
     assert moved == {"i0001"}
 
 
+def test_sticky_does_not_depend_on_earlier_picks() -> None:
+    among = made(1, 2, 3, 4)
+    how = balance("sticky")
+    for part in (among[:3], among[1:]):
+        assert {key: how.choose(part, b"%d" % key, {}).id for key in range(200)} == owners(part)
+
+
 def test_sticky_is_the_same_in_every_process() -> None:
     """The assignment must stay the same across coord versions."""
     found = owners(made(*[1] * 5))
