@@ -4,7 +4,7 @@ import struct
 from typing import Final
 
 from coord.server.mvcc.range_counts import RangeCounts
-from coord.server.mvcc.records import REVISION_KEY_LEN, tombstone_keys, unpack_main
+from coord.server.mvcc.records import REVISION_KEY_LEN, TOMBSTONE, revision_key, tombstone_keys, unpack_main
 from coord.server.mvcc.sorted_keys import SortedKeys
 from coord.server.runtime.invariant import InvariantBroken
 
@@ -48,7 +48,7 @@ class KeyIndex:
             version = 1
             self.keys.add(key)
             if key in self.history:
-                self._deleted.remove_sorted([key])
+                self._deleted.remove(key)
         else:
             create, version = _unpack_create_version(old, HISTORY_ITEM_LEN)
             version += 1
@@ -81,6 +81,16 @@ class KeyIndex:
         self.keys.remove_sorted(keys)
         self._deleted.add_sorted(keys)
         return tombstones
+
+    def delete_key(self, key: bytes, main: int, sub: int) -> bytes:
+        """Like `delete`, for one key."""
+        tombstone = revision_key(main, sub) + TOMBSTONE
+        entry = self.live.pop(key)
+        self._append_history(key, _pack_two_items(entry, tombstone))
+
+        self.keys.remove(key)
+        self._deleted.add(key)
+        return tombstone
 
     # --- reads
 
@@ -190,7 +200,7 @@ class KeyIndex:
         if keep_from == len(history):
             del self.history[key]
             if entry is None:
-                self._deleted.remove_sorted([key])
+                self._deleted.remove(key)
         elif isinstance(history, bytes):
             self.history[key] = history[keep_from:]
         else:

@@ -111,8 +111,13 @@ def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes,
     return record
 
 
+def encode_tombstone(key: bytes) -> bytes:
+    """Return the stored record for a deletion, which is a `KeyValue` with only the key set."""
+    return _key_prefix(len(key)) + key
+
+
 def encode_tombstones(keys: list[bytes]) -> list[bytes]:
-    """Return the stored records for deletions. Each is a `KeyValue` with only the key set."""
+    """Like `encode_tombstone`, for many keys."""
     # `map` keeps the loop in C, because a delete may have a million keys.
     prefixes = map(_key_prefix, map(len, keys))
     return list(map(add, prefixes, keys))

@@ -54,6 +54,14 @@ class SortedKeys:
             self._split(number)
             done = end
 
+    def remove(self, key: bytes) -> None:
+        """Remove a key that is in the set."""
+        number = bisect_left(self._bounds, key)
+        page = self._pages[number]
+        del page[bisect_left(page, key)]
+        if len(page) * 4 < PAGE_KEYS:
+            self._merge(number)
+
     def remove_sorted(self, keys: list[bytes]) -> None:
         """Remove keys that are in ascending order and in the set."""
         done = 0
@@ -67,9 +75,8 @@ class SortedKeys:
             del page[position : position + run]
             done += run
 
-            # Merge a small page with the next one. The last page is merged with the one before it.
-            if len(page) * 4 < PAGE_KEYS and self._bounds:
-                self._merge(min(number, len(self._bounds) - 1))
+            if len(page) * 4 < PAGE_KEYS:
+                self._merge(number)
 
     def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
         """Return up to `limit` keys with start <= key < end."""
@@ -111,7 +118,11 @@ class SortedKeys:
             self._bounds.insert(number, page[-1])
 
     def _merge(self, number: int) -> None:
-        """Merge a page with the next one."""
+        """Merge a page with the next one. The last page is merged with the one before it, if there is one."""
+        if not self._bounds:
+            return
+
+        number = min(number, len(self._bounds) - 1)
         self._pages[number] += self._pages.pop(number + 1)
         del self._bounds[number]
         self._split(number)

@@ -24,6 +24,7 @@ from coord.server.mvcc.records import (
     REVISION_KEY_LEN,
     TOMBSTONE,
     encode_record,
+    encode_tombstone,
     encode_tombstones,
     is_tombstone,
     main_revision,
@@ -143,6 +144,17 @@ class Store:
         changes.keys += keys
         changes.records += records
         changes.deleted += [True] * len(keys)
+
+    def delete_key(self, key: bytes) -> None:
+        """Like `delete`, for one key."""
+        changes = self._changes
+        tombstone = self.index.delete_key(key, self.revision + 1, len(changes.keys))
+        record = encode_tombstone(key)
+        self._backend.put(_RECORDS, tombstone, record)
+
+        changes.keys.append(key)
+        changes.records.append(record)
+        changes.deleted.append(True)
 
     @property
     def changed(self) -> bool:

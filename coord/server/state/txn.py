@@ -1,8 +1,8 @@
 """Transactions and write operations.
 
-A transaction runs in three phases. First, all comparisons are evaluated, including those in nested transactions on the
-chosen path. Next, every operation on that path is checked. Only then are the operations executed, at which point none
-of them can fail.
+A transaction runs in two phases. First, all comparisons are evaluated, including those in nested transactions on the
+chosen path, and every operation on that path is checked. Only then are the operations executed, at which point none of
+them can fail.
 
 Source: etcd server/etcdserver/txn/txn.go.
 """
@@ -10,7 +10,7 @@ Source: etcd server/etcdserver/txn/txn.go.
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -125,12 +125,6 @@ class Transaction:
         """
         path = yield from self._choose_path(request)
 
-        operations: Iterable[Operation] = _flatten(path) if path.nested else path.operations
-        for kind, operation in operations:
-            self._check(kind, operation)
-            if path.nested:  # a flat transaction has few operations, and yielding is costly
-                yield 1
-
         response = pb.TxnResponse()
         yield from self._execute(path, response)
         if self._bytes_left < 0:
@@ -171,10 +165,14 @@ class Transaction:
             return None
         return response
 
-    # --- phase 1: comparisons
+    # --- phase 1: comparisons and checks
 
     def _choose_path(self, request: pb.TxnRequest) -> Steps[_Path]:
-        """Evaluate the comparisons of a transaction, and of those nested in the branch that it takes."""
+        """Evaluate the comparisons of a transaction and check the branch that it takes, including nested ones.
+
+        Raises:
+            Refused: If any operation on the path is invalid, as in etcd since 3.6.
+        """
         compares = request.compare[:]  # `coord.server.state.validation` explains the copies
         succeeded = True
         for compare in compares:
@@ -187,14 +185,19 @@ class Transaction:
 
         branch = request.success if succeeded else request.failure
         operations = unpack(branch)
-        nested: list[_Path] = []
-        for kind, operation in operations:
-            if kind == "request_txn":
+        for position, (kind, operation) in enumerate(operations):
+            if kind == "request_put":
+                # As in etcd, the checks run in a different order than for a standalone put.
+                self._writer.check_existing(operation)
+                self._writer.check_lease(operation)
+            elif kind == "request_range":
+                self._check_revision(operation.revision)
+            elif kind == "request_txn":
                 nested_path = yield from self._choose_path(operation)
-                nested.append(nested_path)
+                operations[position] = (kind, nested_path)
 
-        yield 1 + len(compares) + len(operations)
-        return _Path(succeeded, operations, nested)  # keywords would slow down every transaction
+        yield 1 + len(compares) + 2 * len(operations)  # each operation was unpacked and checked
+        return _Path(succeeded, operations)  # keywords would slow down every transaction
 
     def _holds_in_index(self, compare: pb.Compare) -> bool | None:
         """Evaluate the usual comparison, of one key's revision or version. Return None for any other."""
@@ -241,17 +244,6 @@ class Transaction:
             return True
         return compare.target != Compare.VALUE and _satisfies(result, 0, operand)
 
-    # --- phase 2: checks
-
-    def _check(self, kind: str, operation: Any) -> None:
-        """Reject the transaction if any operation on the path is invalid, as etcd has done since 3.6."""
-        if kind == "request_put":
-            # As in etcd, the checks run in a different order than for a standalone put.
-            self._writer.check_existing(operation)
-            self._writer.check_lease(operation)
-        elif kind == "request_range":
-            self._check_revision(operation.revision)
-
     def _check_revision(self, revision: int) -> None:
         """Check a requested revision. Unlike in a standalone read, a negative value does not mean the latest."""
         if not revision:
@@ -261,13 +253,12 @@ class Transaction:
         if revision < self._compact_revision:
             raise Refused(COMPACTED)
 
-    # --- phase 3: execution
+    # --- phase 2: execution
 
     def _execute(self, path: _Path, response: pb.TxnResponse) -> Steps[None]:
         """Run the operations on a path and add their responses. Each one sees the writes of those before it."""
         response.succeeded = path.succeeded
 
-        nested = iter(path.nested)
         for kind, operation in path.operations:
             answer = response.responses.add()
             match kind:
@@ -285,6 +276,14 @@ class Transaction:
                     if previous is not None:
                         self._add(answer.response_put.prev_kv, previous)
                         yield len(previous) // UNIT_BYTES
+                case "request_delete_range" if not operation.range_end and not operation.prev_kv:
+                    key = operation.key
+                    deleted = answer.response_delete_range
+                    deleted.deleted = self._writer.delete_key(key)
+                    self._revision = self._store.read_revision
+                    deleted.header.revision = self._revision
+                    if len(key) >= UNIT_BYTES:  # yielding is costly
+                        yield len(key) // UNIT_BYTES
                 case "request_delete_range":
                     deleted = answer.response_delete_range
                     yield from self.delete(operation, deleted)
@@ -292,7 +291,7 @@ class Transaction:
                     deleted.header.revision = self._revision
                 case "request_txn":
                     answer.response_txn.header.SetInParent()  # etcd sends an empty header
-                    yield from self._execute(next(nested), answer.response_txn)
+                    yield from self._execute(operation, answer.response_txn)
                 case _:
                     pass  # a read is skipped once the response is too large
             yield _OPERATION_UNITS
@@ -308,21 +307,10 @@ class Transaction:
 
 
 class _Path(NamedTuple):
-    """The branch that a transaction takes, and the paths of its nested transactions, in order."""
+    """The branch that a transaction takes. A nested transaction has its own path in place of its request."""
 
     succeeded: bool
     operations: list[Operation]
-    nested: list[_Path]
-
-
-def _flatten(path: _Path) -> Iterator[Operation]:
-    """Yield the operations on a path in execution order, flattening nested transactions."""
-    nested = iter(path.nested)
-    for kind, operation in path.operations:
-        if kind == "request_txn":
-            yield from _flatten(next(nested))
-        else:
-            yield kind, operation
 
 
 def _satisfies(result: int, stored: int | bytes, operand: int | bytes) -> bool:
@@ -411,6 +399,16 @@ class Writer:
         self._store.delete(keys)
         detached = self._lessor.detach_many(keys)
         return len(keys) + detached + sum(map(len, keys)) // UNIT_BYTES
+
+    def delete_key(self, key: bytes) -> int:
+        """Delete a key if it exists, and return how many were deleted. For one key, this is faster than `delete`."""
+        if key not in self._store.index.live:
+            return 0
+
+        self.deletes += 1
+        self._store.delete_key(key)
+        self._lessor.detach(key)
+        return 1
 
     def revoke(self, lease_id: int) -> Steps[pb.LeaseRevokeResponse]:
         """Delete a lease and its keys, in ascending key order. Return the response without its header.

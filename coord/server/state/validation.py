@@ -21,6 +21,7 @@ would fail to start."""
 Operation: TypeAlias = tuple[str, Any]
 """An operation of a transaction: the name of its field in `RequestOp`, and the request in that field."""
 
+_ANY_KEY: Final = b""  # stands for the keys of a range; no valid key is empty
 _SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
 
@@ -67,11 +68,13 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
     Raises:
         Refused: If there are too many operations, an operation is invalid or empty, or a key is written twice.
     """
-    for branch in _check_operations(request, max_ops):
-        # Only a put can conflict with another write, and it may be in a nested transaction.
-        kinds = [kind for kind, _ in branch]
-        if "request_txn" in kinds or (len(kinds) > 1 and "request_put" in kinds):
-            _check_duplicates(branch)
+    puts: list[bytes] = []
+    deletes: list[bytes] = []
+    _check_operations(request, max_ops, puts, deletes)
+
+    if _may_conflict(puts, deletes):
+        _check_duplicates(request.success)
+        _check_duplicates(request.failure)
 
 
 def unpack(branch: Sequence[pb.RequestOp]) -> list[Operation]:
@@ -86,66 +89,72 @@ def unpack(branch: Sequence[pb.RequestOp]) -> list[Operation]:
     return operations
 
 
-def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> list[list[Operation]]:
-    """Check all operations, and return the writes of each branch.
-
-    A nested transaction counts as a write. In place of its request, it has the writes of its own two branches.
-    """
-    compares = request.compare
-    success = request.success
-    failure = request.failure
+def _check_operations(
+    request: pb.TxnRequest, max_ops: int, puts: list[bytes], deletes: list[bytes], depth_left: int = MAX_TXN_DEPTH
+) -> None:
+    """Check all operations, and add the keys that they write, in any branch, to `puts` and `deletes`."""
+    compares = request.compare[:]
+    success = request.success[:]
+    failure = request.failure[:]
     longest = max(len(compares), len(success), len(failure))
     if longest > max_ops or not depth_left:
         raise Refused(statuses.TOO_MANY_OPS)
 
-    for compare in compares[:]:
+    for compare in compares:
         if not compare.key:
             raise Refused(statuses.KEY_NOT_PROVIDED)
 
-    writes: list[list[Operation]] = [[], []]
-    for branch, branch_writes in zip((success, failure), writes, strict=True):
-        for kind, operation in unpack(branch):
-            match kind:
-                case "request_range":
-                    check_range(operation)
-                case "request_put":
-                    check_put(operation)
-                    branch_writes.append((kind, operation))
-                case "request_delete_range":
-                    check_delete(operation)
-                    branch_writes.append((kind, operation))
-                case "request_txn":
-                    nested_writes = _check_operations(operation, max_ops - longest, depth_left - 1)
-                    branch_writes.append((kind, nested_writes))
-                case _:
-                    raise Refused(statuses.KEY_NOT_FOUND)  # etcd's error for an empty operation
-    return writes
+    for operation in success + failure:
+        match operation.WhichOneof("request"):
+            case "request_range":
+                check_range(operation.request_range)
+            case "request_put":
+                put = operation.request_put
+                check_put(put)
+                puts.append(put.key)
+            case "request_delete_range":
+                delete = operation.request_delete_range
+                check_delete(delete)
+                deletes.append(_ANY_KEY if delete.range_end else delete.key)
+            case "request_txn":
+                _check_operations(operation.request_txn, max_ops - longest, puts, deletes, depth_left - 1)
+            case _:
+                raise Refused(statuses.KEY_NOT_FOUND)  # etcd's error for an empty operation
 
 
-def _check_duplicates(writes: list[Operation]) -> tuple[set[bytes], KeyRanges]:
+def _may_conflict(puts: list[bytes], deletes: list[bytes]) -> bool:
+    """Return whether another write may touch the key of a put. Only then is the slower, exact check needed."""
+    if not puts:
+        return False
+
+    keys = set(puts)
+    return len(keys) < len(puts) or _ANY_KEY in deletes or not keys.isdisjoint(deletes)
+
+
+def _check_duplicates(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], KeyRanges]:
     r"""Reject a branch that writes a key twice. Return the keys that it puts and the ranges that it deletes.
 
     Two etcd quirks are preserved because they are visible to clients. In a delete, the open end "\0" is compared like a
     key, so the range is empty here. Deletes in a nested transaction conflict only with later operations.
     """
-    requests = [request for kind, request in writes if kind == "request_delete_range"]
+    operations = unpack(branch)
+    requests = [request for kind, request in operations if kind == "request_delete_range"]
     deletes = KeyRanges([(request.key, request.range_end or request.key + b"\0") for request in requests])
 
     puts: set[bytes] = set()
-    for kind, branches in writes:
+    for kind, request in operations:
         if kind == "request_txn":
-            _check_nested(branches, puts, deletes)
+            _check_nested(request, puts, deletes)
 
-    keys = [request.key for kind, request in writes if kind == "request_put"]
+    keys = [request.key for kind, request in operations if kind == "request_put"]
     _add_puts(keys, conflicting=puts, puts=puts, deletes=deletes)
     return puts, deletes
 
 
-def _check_nested(branches: list[list[Operation]], puts: set[bytes], deletes: KeyRanges) -> None:
+def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: KeyRanges) -> None:
     """Check the writes of a nested transaction, and add them to `puts` and `deletes`, those of the enclosing branch."""
-    success, failure = branches
-    success_puts, success_deletes = _check_duplicates(success)
-    failure_puts, failure_deletes = _check_duplicates(failure)
+    success_puts, success_deletes = _check_duplicates(request.success)
+    failure_puts, failure_deletes = _check_duplicates(request.failure)
 
     before = set(puts)  # only one branch is executed, so the two cannot conflict with each other
     _add_puts(success_puts, conflicting=puts, puts=puts, deletes=deletes)

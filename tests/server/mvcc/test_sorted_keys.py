@@ -20,7 +20,12 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
         density = rng.choice((0.2, 1))
         chosen = {key for key in KEYS[rng.randrange(-20, 120) :][: rng.randrange(120)] if rng.random() < density}
         if rng.random() < 0.5:
-            keys.remove_sorted(sorted(chosen & model))
+            old = sorted(chosen & model)
+            if rng.random() < 0.5:
+                keys.remove_sorted(old)
+            else:
+                for key in rng.sample(old, len(old)):
+                    keys.remove(key)
             model -= chosen
         else:
             new = sorted(chosen - model)
@@ -33,3 +38,11 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
         expected = sorted(key for key in model if start <= key and (end is None or key < end))
         assert keys.select(start, end, limit) == expected[:limit]
         assert keys.count(start, end) == len(expected)
+
+
+def test_removing_keys_one_by_one_merges_their_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_keys, "PAGE_KEYS", 8)
+    keys = SortedKeys(KEYS)
+    for key in random.Random(0).sample(KEYS, len(KEYS)):
+        keys.remove(key)
+    assert keys._pages == [[]]

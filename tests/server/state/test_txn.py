@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.error_mapping import error
 from coord._wire.statuses import FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from coord.errors import OutcomeUnknown
+from coord.server.mvcc.store import Changes
 from coord.server.state import txn
 from tests.server.state.machine import Machine, op_delete, op_put, op_range, op_txn, refusal
 
@@ -73,6 +76,33 @@ def test_keeping_the_value_of_a_key_deleted_in_the_same_transaction_is_no_crash(
     machine.put(b"zz", b"old")
     machine.txn([op_delete(b"k", b"\0"), op_put(b"zz", ignore_value=True, ignore_lease=True)])
     assert machine.range(b"zz").kvs[0].value == b""
+
+
+def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> None:
+    def run(*, as_range: bool) -> list[object]:
+        rng = random.Random(0)
+        machine = Machine()
+        machine.grant(1)
+        seen: list[object] = []
+
+        def record_events(revision: int, changes: Changes) -> None:
+            seen.append((revision, changes.keys, changes.records, changes.deleted))
+
+        machine.sm.store.listen(record_events)
+        for _ in range(200):
+            operations = []
+            for key in rng.sample([b"a", b"b", b"c", b"d", b"long" * 500], 3):
+                put = op_put(key, b"value", lease=rng.randrange(2))
+                delete = op_delete(key, key + b"\0" if as_range else b"", prev_kv=rng.random() < 0.2)
+                write = rng.choice([put, delete, op_txn([delete])])
+                operations += [write, op_range(b"a", b"z")]
+
+            seen.append(machine.txn(operations))
+            seen.append(sorted(machine.sm.lessor.keys_of(1)))
+            seen.append(machine.range(b"a", b"z", revision=rng.randint(1, machine.sm.revision)))
+        return [*seen, machine.hash_kv().hash, machine.sm.writer.deletes, machine.backend._maps]
+
+    assert run(as_range=False) == run(as_range=True)
 
 
 def test_previous_values_include_earlier_operations(machine):
