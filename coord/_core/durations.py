@@ -84,3 +84,10 @@ def at_least_zero(timeout: Timeout) -> Timeout:
     if isinstance(number, (int, float)) and number < 0:
         return 0
     return timeout
+
+
+def describe_duration(length: float) -> str:
+    """Format a number of seconds for an operator: "45 s", or "12 min" from two minutes on."""
+    if length < 120:
+        return f"{length:.0f} s"
+    return f"{length / 60:,.0f} min"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from coord._core.durations import describe_duration
 from coord._core.keys import as_text
 from coord.cli import output
 from coord.cli.options import Options
@@ -68,8 +70,14 @@ def put(options: Options, /, name: str, item: str | None, is_json: bool, **place
 @click.pass_obj
 def active(options: Options, name: str) -> None:
     """List the jobs in progress."""
-    rows = [_row(job) | {"lease": f"{job.lease:x}"} for job in _queue(options.connect(), name).in_progress()]
-    output.records(options.json, "jobs", rows, ("id", "attempts", "put_at", "lease", "value"))
+    rows = []
+    for job in _queue(options.connect(), name).in_progress():
+        row = _row(job) | {"lease": f"{job.lease:x}"}
+        if not options.json:  # programs use `taken_at`
+            row["running_for"] = _running_for(job)
+        rows.append(row)
+
+    output.records(options.json, "jobs", rows, ("id", "attempts", "running_for", "consumer", "lease", "value"))
 
 
 @app.command(example="coord queue dead mail")
@@ -99,6 +107,10 @@ def show(options: Options, name: str, job_id: str) -> None:
         return
 
     output.line(f"state: {job.state.value}")
+    if job.consumer:
+        output.line(f"consumer: {job.consumer}")
+    if job.taken_at:
+        output.line(f"running for: {_running_for(job)}")
     output.line(f"attempts: {job.attempts}")
     output.line(f"payload: {as_text(job.value)}")
 
@@ -214,6 +226,14 @@ def _dead_jobs(queue: Queue) -> Iterator[JobInfo]:
 
 def _row(job: JobInfo) -> dict[str, Any]:
     return asdict(job) | {"state": job.state.value, "value": as_text(job.value), "reason": job.reason}
+
+
+def _running_for(job: JobInfo) -> str:
+    """Return how long ago a job was taken; empty if that is not known."""
+    if not job.taken_at:
+        return ""
+    elapsed = max(0.0, time.time() - job.taken_at)  # the consumer's clock may be ahead
+    return describe_duration(elapsed)
 
 
 def _count(options: Options, verb: str, count: int) -> None:

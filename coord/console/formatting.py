@@ -65,6 +65,15 @@ def labelled(row: Markup, columns: Sequence[str]) -> Markup:
     return Markup(re.sub("<td", lambda _: f'<td data-label="{next(labels, "")}"', row))
 
 
+def since(timestamp: float) -> Markup:
+    """Format the time that has passed since a Unix time, with the absolute time as its tooltip."""
+    if not 0 < timestamp < _YEAR_3000:
+        return when(None)
+
+    elapsed = max(0.0, time.time() - timestamp)  # the other host's clock may be ahead
+    return _with_exact_time(duration(elapsed), timestamp)
+
+
 def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
     """Format a Unix time relative to now, with the absolute time as its tooltip."""
     if not timestamp or not 0 < timestamp < _YEAR_3000:
@@ -77,7 +86,10 @@ def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
         text = f"{duration(elapsed)} ago"
     else:
         text = f"in {duration(-elapsed)}"
+    return _with_exact_time(text, timestamp)
 
+
+def _with_exact_time(text: str, timestamp: float) -> Markup:
     exact = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(timestamp))
     return Markup('<time title="{}">{}</time>').format(exact, text)
 
@@ -150,6 +162,7 @@ FILTERS: Final[dict[str, Any]] = {
     "process": process,
     "schedule": schedule,
     "sentence": sentence,
+    "since": since,
     "size": size,
     "when": when,
     "who": who,

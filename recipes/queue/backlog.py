@@ -1,18 +1,18 @@
-"""Detects jobs that no consumer attends to."""
+"""Detects jobs that keep waiting, because there is no consumer or because no running job ends."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from coord._core.keys import prefix_end
 from coord._core.model import KeyValue
 from coord.ops import Get, Txn
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes.queue.listing import read_contents
-from coord.recipes.queue.storage import QueueKeys, parse_stored
+from coord.recipes.queue.listing import read_active_keys, read_contents
+from coord.recipes.queue.storage import QueueKeys, parse_stored, parse_taker
 
 RECHECK_SECONDS: Final = 0.2
 """The delay before a second check for consumers, because a busy one has no key between two jobs."""
@@ -20,12 +20,59 @@ RECHECK_SECONDS: Final = 0.2
 _MAX_PRIORITIES: Final = 256
 
 
+class Stall(NamedTuple):
+    """A queue whose running jobs and ready jobs are all old.
+
+    Attributes:
+        running: The number of running jobs.
+        running_for: The seconds since the newest of them was taken.
+        waited: The seconds for which the oldest ready job has waited.
+        limited: Whether all running jobs have a visibility timeout.
+    """
+
+    running: int
+    running_for: float
+    waited: float
+    limited: bool
+
+
 async def unattended_for(keys: QueueKeys, threshold: float, retrier: Retrier) -> float | None:
     """Return how long the oldest ready job has waited, if that exceeds `threshold` and there is no consumer."""
     if await _has_consumer(keys, retrier):
         return None
 
-    first_jobs = await _first_jobs(keys, retrier)
+    # Without a consumer, every taken job is an orphan, and so is ready.
+    waited = await _head_waited(keys, (keys.delayed, keys.taken_jobs), threshold, retrier)
+    if waited is None or await _has_consumer(keys, retrier):
+        return None
+    return waited
+
+
+async def find_stall(keys: QueueKeys, threshold: float, retrier: Retrier) -> Stall | None:
+    """Describe the queue if all its running jobs, and its oldest ready job, are older than `threshold` seconds.
+
+    Idle consumers do not rule out a stall, because a worker whose event loop is blocked looks idle.
+    """
+    items, _ = await read_active_keys(keys, retrier)
+    takers = [parse_taker(item.value) for item in items]
+    if not takers or not all(taker.at for taker in takers):  # a job without a time may have just started
+        return None
+
+    running_for = time.time() - max(taker.at for taker in takers)
+    if running_for <= threshold:
+        return None
+
+    waited = await _head_waited(keys, (keys.delayed,), threshold, retrier)
+    if waited is None:
+        return None
+
+    limited = all(taker.limited for taker in takers)
+    return Stall(running=len(takers), running_for=running_for, waited=waited, limited=limited)
+
+
+async def _head_waited(keys: QueueKeys, prefixes: Sequence[bytes], threshold: float, retrier: Retrier) -> float | None:
+    """Return how long the oldest of the `_first_jobs` has waited, if that exceeds `threshold` and none moves."""
+    first_jobs = await _first_jobs(keys, prefixes, retrier)
     ready_times = await _ready_times(keys, first_jobs, retrier)
     if not ready_times:
         return None
@@ -35,8 +82,8 @@ async def unattended_for(keys: QueueKeys, threshold: float, retrier: Retrier) ->
 
     # Look again, because a consumer may have been between two jobs.
     await retrier.backend.sleep(until=retrier.backend.now() + RECHECK_SECONDS)
-    unchanged = set(first_jobs) <= set(await _first_jobs(keys, retrier))
-    if not unchanged or await _has_consumer(keys, retrier):
+    unchanged = set(first_jobs) <= set(await _first_jobs(keys, prefixes, retrier))
+    if not unchanged:
         return None
     return waited
 
@@ -67,10 +114,10 @@ async def _has_consumer(keys: QueueKeys, retrier: Retrier) -> bool:
     return bool(result.range(0).count or result.range(1).count)
 
 
-async def _first_jobs(keys: QueueKeys, retrier: Retrier) -> list[KeyValue]:
-    """Return the next delayed job, one whose consumer has died, and the first ready job of each priority."""
+async def _first_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrier) -> list[KeyValue]:
+    """Return the first job below each of the prefixes, and the first ready job of each priority."""
     items: list[KeyValue] = []
-    for prefix in (keys.delayed, keys.taken_jobs):
+    for prefix in prefixes:
         items += (await retrier.read(Get(*all_of(prefix), limit=1))).items
 
     start, end = all_of(keys.ready)

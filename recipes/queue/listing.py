@@ -14,7 +14,7 @@ from coord.ops import Get, Txn
 from coord.recipes._base.keys import all_of
 from coord.recipes._base.retry import READ_BATCH, Retrier, read_keys
 from coord.recipes.queue.failure import JobFailure, parse_failure
-from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, parse_content, parse_stored
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, Taker, parse_content, parse_stored, parse_taker
 
 SEARCH_BATCH: Final = 2000
 
@@ -42,6 +42,9 @@ class JobInfo:
         due_at: The Unix time at which a delayed job is due; 0 in any other state.
         lease: The lease of a taken job's consumer; otherwise 0. The job is redelivered if the lease ends.
         failures: The last three failures, oldest first.
+        consumer: The process that has taken the job, such as "web1 (pid 71)"; empty in any other state.
+        taken_at: The Unix time at which it took the job, by its clock and in whole seconds; 0 in any other state, or
+            if it runs coord 1.2 or earlier.
     """
 
     id: str
@@ -53,6 +56,8 @@ class JobInfo:
     due_at: float
     lease: int
     failures: tuple[JobFailure, ...]
+    consumer: str = ""
+    taken_at: float = 0.0
 
     @property
     def reason(self) -> str:
@@ -112,14 +117,19 @@ async def read_dead_keys(keys: QueueKeys, retrier_for_page: Callable[[], Retrier
 
 async def list_active(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
     """Return the jobs that have a live consumer, in the order in which they were taken."""
+    items, leases = await read_active_keys(keys, retrier)
+    return await _describe(keys, items, leases, retrier)
+
+
+async def read_active_keys(keys: QueueKeys, retrier: Retrier) -> tuple[list[KeyValue], dict[bytes, int]]:
+    """Return the keys of the jobs that have a live consumer, oldest first, and the consumers' leases by job ID."""
     read_claims = Get(*all_of(keys.claims + b"/"))
     read_taken = Get(*all_of(keys.taken_jobs))
     result = await retrier.txn(Txn(then=(read_claims, read_taken)))
-    claims = result.range(0).items
+    leases = _leases(result.range(0).items)
     taken = sorted(result.range(1).items, key=lambda item: item.create_revision)
 
-    jobs = await _describe(keys, taken, _leases(claims), retrier)
-    return [job for job in jobs if job.state is JobState.TAKEN]
+    return [item for item in taken if item.key.removeprefix(keys.taken_jobs) in leases], leases
 
 
 async def find_job(keys: QueueKeys, job: str, retrier: Retrier) -> JobInfo | None:
@@ -191,25 +201,36 @@ async def _describe(
     keys: QueueKeys, items: Sequence[KeyValue], leases: Mapping[bytes, int], retrier: Retrier
 ) -> list[JobInfo]:
     """Add content and failures to the keys of jobs. Foreign keys and jobs that have finished since are left out."""
-    stored = [(item.key, entry) for item in items if (entry := parse_stored(keys, item))]
+    stored = [(item, entry) for item in items if (entry := parse_stored(keys, item))]
     contents = await read_contents(keys, [entry for _, entry in stored], retrier)
     failures = await _read_failures(keys, [entry.job for _, entry in stored if entry.failures], retrier)
 
-    return [
-        JobInfo(
-            id=entry.job,
-            state=_state(keys, key, claimed=entry.job.encode() in leases),
-            value=content.value,
-            priority=entry.priority,
-            attempts=entry.attempts,
-            put_at=content.put_at,
-            due_at=(keys.parse_due(key) or 0) / 1000,
-            lease=leases.get(entry.job.encode(), 0),
-            failures=failures.get(entry.job, ()),
+    jobs = []
+    for item, entry in stored:
+        content = contents.get(entry.job)
+        if content is None:
+            continue
+
+        # The key of a job whose consumer has died still names that consumer.
+        state = _state(keys, item.key, claimed=entry.job.encode() in leases)
+        taker = parse_taker(item.value) if state is JobState.TAKEN else Taker()
+
+        jobs.append(
+            JobInfo(
+                id=entry.job,
+                state=state,
+                value=content.value,
+                priority=entry.priority,
+                attempts=entry.attempts,
+                put_at=content.put_at,
+                due_at=(keys.parse_due(item.key) or 0) / 1000,
+                lease=leases.get(entry.job.encode(), 0),
+                failures=failures.get(entry.job, ()),
+                consumer=taker.process,
+                taken_at=taker.at,
+            )
         )
-        for key, entry in stored
-        if (content := contents.get(entry.job)) is not None
-    ]
+    return jobs
 
 
 def _state(keys: QueueKeys, key: bytes, *, claimed: bool) -> JobState:

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from coord._core.model import KeyValue
 from coord.ops import Attribute, Compare, Delete, Op, Put, Relation, Txn
+from coord.recipes._base.history.processes import describe_process
 from coord.recipes._base.keys import all_of, milliseconds, quoted
 from coord.recipes._base.records import PARSE_ERRORS, encode_json, none_if_invalid
 from coord.recipes.queue.failure import KEPT_FAILURES, JobFailure
@@ -265,6 +266,31 @@ def parse_entry(value: bytes) -> tuple[QueueEntry, dict[str, Any]] | None:
     if entry is None:
         return None
     return entry, fields
+
+
+class Taker(NamedTuple):
+    """The process that has taken a job. The defaults stand for what is not known.
+
+    Attributes:
+        process: Its description, such as "web1 (pid 71)".
+        at: The Unix time at which it took the job, by its clock. coord 1.2 and earlier do not store it.
+        limited: Whether it enforces a visibility timeout.
+    """
+
+    process: str = ""
+    at: float = 0.0
+    limited: bool = False
+
+
+def parse_taker(value: bytes) -> Taker:
+    """Parse the process in the value of a taken job."""
+    try:
+        fields = json.loads(value)
+        process = describe_process(str(fields["host"]), int(fields["pid"]))
+        whole_seconds = int(fields.get("at", 0))  # also rejects NaN and infinity
+        return Taker(process=process, at=float(whole_seconds), limited=bool(fields.get("limited")))
+    except PARSE_ERRORS:
+        return Taker()
 
 
 def parse_stored(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:

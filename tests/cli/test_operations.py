@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import shlex
 import ssl
 import threading
@@ -87,7 +88,9 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     mail = client.queue("mail", max_attempts=1)
     mail.put("[/bold]\x1b[2J")
     with pytest.raises(ValueError, match="boom"), mail.take() as job:  # noqa: PT012  # the block fails the job
-        assert job.id in cli("queue", "active", "mail")[1]
+        process = rf"\S+ \(pid {os.getpid()}\)"
+        assert re.search(rf"{job.id} +1 +\d+ s +{process}", cli("queue", "active", "mail")[1])
+        assert re.search(rf"consumer: {process}\nrunning for: \d+ s", cli("queue", "show", "mail", job.id)[1])
         raise ValueError("boom")
     code, out, _ = cli("doctor")
     assert (code, "warning: queue mail: 1 dead job" in out) == (3, True)

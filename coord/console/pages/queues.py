@@ -81,7 +81,6 @@ async def queue(page: PageRequest) -> dict[str, Any]:
         "depths": depths,
         "active": None if active is None else page.paginate(active, "active", size=20),
         "dead": dead,
-        "processes": await page.account.processes(),
         "waiting": waiting,
         "delayed": delayed,
     }
@@ -97,7 +96,7 @@ async def queue_job(page: PageRequest) -> dict[str, Any]:
         return [job] if job else []
 
     jobs = await page.account.cache.get(("job", name, job_id), read, page.account.feed.version(b"queues"))
-    return {"jobs": jobs, "processes": await page.account.processes()}
+    return {"jobs": jobs}
 
 
 async def job(page: PageRequest) -> dict[str, Any]:

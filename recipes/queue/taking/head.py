@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import socket
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -90,6 +90,10 @@ class HeadPage(NamedTuple):
 class QueueHead:
     """Builds the transactions that read the head of a queue and claim jobs, and parses their responses.
 
+    Args:
+        wall_clock: Returns the Unix time, which is stored with each job that is taken.
+        limited: Whether jobs have a visibility timeout. It is stored too, for `doctor`.
+
     Attributes:
         batcher: Combines the transactions that claim or settle jobs.
         page_size: Ready jobs per page, for a consumer that takes one at a time.
@@ -102,11 +106,18 @@ class QueueHead:
     batch_size = 16
     window_size = 512
 
-    def __init__(self, keys: QueueKeys, gate: QueueGate | None = None) -> None:
+    def __init__(
+        self, keys: QueueKeys, gate: QueueGate | None, wall_clock: Callable[[], float], *, limited: bool = False
+    ) -> None:
         self.keys: Final = keys
         self.batcher: Final = Batcher(Put(keys.returned))
         self._gate = gate
-        self._host = socket.gethostname()
+        self._wall_clock = wall_clock
+
+        # The fields that are the same for every job that this object takes.
+        self._taker: dict[str, str | bool] = {"host": socket.gethostname()}
+        if limited:
+            self._taker["limited"] = True
 
         gate_keys = [keys.gate]
         if gate and gate.task:
@@ -200,7 +211,7 @@ class QueueHead:
 
         # The taken key names the claim and outlives it, which is how other consumers recognize an orphan.
         _, _, claim_name = claim.rpartition(b"/")
-        taken = entry.encode(by=claim_name.decode(), host=self._host, pid=os.getpid())
+        taken = entry.encode(by=claim_name.decode(), **self._taker, pid=os.getpid(), at=int(self._wall_clock()))
         then = (
             Delete(ready),
             Put(keys.taken_key(entry.job), taken),

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import os
 import queue
+import socket
 import threading
+import time
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -144,7 +149,7 @@ def test_jobs_without_a_consumer_are_reported(client: coord.Client, monkeypatch:
     monkeypatch.setattr("coord._client._blocking.diagnostics.doctor.BACKLOG_SECONDS", 0)
     assert problems(client) == backlog
     with mail.take():
-        assert problems(client) == set()
+        assert problems(client) == {("stalled", "queue", "mail")}
     mail.pause()
     assert problems(client) == {("paused", "queue", "mail")}
     mail.purge()
@@ -153,6 +158,66 @@ def test_jobs_without_a_consumer_are_reported(client: coord.Client, monkeypatch:
     assert problems(client) == set()
     mail.put("due", delay=0.001)
     until(lambda: problems(client) == backlog, "the due job is reported")
+
+
+def test_a_running_job_names_its_process_and_when_it_was_taken(client: coord.Client) -> None:
+    mail = client.queue("mail")
+    mail.put("a")
+
+    before = int(time.time())
+    with mail.take() as job:
+        (running,) = mail.in_progress()
+        assert mail.job(job.id) == running
+        assert running.consumer == f"{socket.gethostname()} (pid {os.getpid()})"
+        assert before <= running.taken_at <= time.time()
+
+        # This is what a crashed consumer leaves behind.
+        (taken,) = client.range("coord/queues/mail/taken/job/", prefix=True).items
+    client.put(taken.key, taken.value)
+    client.put(f"coord/queues/mail/jobs/{job.id}", "a")
+
+    orphan = mail.job(job.id)
+    assert orphan is not None
+    assert (orphan.state.value, orphan.consumer, orphan.taken_at) == ("ready", "", 0)
+    assert mail.in_progress() == []
+
+
+def test_only_queues_whose_jobs_wait_behind_old_ones_are_stalled(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stalled_after(seconds: float) -> dict[str, str]:
+        monkeypatch.setattr("coord.recipes.queue.backlog.time", SimpleNamespace(time=lambda: started + seconds))
+        findings = client.doctor(timeout=PATIENCE, hashes=False)
+        return {finding.name: finding.severity for finding in findings if finding.check == "stalled"}
+
+    def set_time_of_take(name: str, job_id: str, at: float | None) -> None:
+        (taken,) = client.range(f"coord/queues/{name}/taken/job/{job_id}").items
+        fields = json.loads(taken.value) | {"at": at}
+        if at is None:
+            del fields["at"]
+        client.put(taken.key, json.dumps(fields))
+
+    started = time.time()
+    names = ("hung", "paused", "no-backlog", "not-due", "busy", "old-worker")
+    queues = {name: client.queue(name) for name in names}
+    queues["limited"] = client.queue("limited", visibility_timeout="1h")
+
+    with ExitStack() as stack:
+        last_taken = {}
+        for name, jobs in queues.items():
+            jobs.put_many(["a", "b"])
+            stack.enter_context(jobs.take())
+            last_taken[name] = stack.enter_context(jobs.take()).id
+            if name != "no-backlog":
+                jobs.put("c", delay="1h" if name == "not-due" else 0)
+
+        queues["paused"].pause()
+        set_time_of_take("busy", last_taken["busy"], at=started + 995)
+        set_time_of_take("old-worker", last_taken["old-worker"], at=None)
+
+        assert stalled_after(5) == {}
+        assert stalled_after(250) == {"hung": "info", "limited": "info"}
+        assert stalled_after(1000) == {"hung": "warning", "limited": "info"}
 
 
 def test_doctor_names_the_namespaces_within_its_own(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:

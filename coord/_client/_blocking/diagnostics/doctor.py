@@ -34,6 +34,7 @@ from coord._client.diagnostics.recipe_checks import (
     check_namespaces,
     check_queue,
     check_service,
+    check_stall,
 )
 from coord._client.settings import Settings
 from coord._client.tls import Tls
@@ -52,7 +53,7 @@ from coord.recipes._blocking.registry.discover import instances
 from coord.recipes._blocking.scheduling.control import PeriodicJob
 from coord.recipes.config.reports import read_all_reports
 from coord.recipes.locks.graph import LockGraph
-from coord.recipes.queue.backlog import unattended_for
+from coord.recipes.queue.backlog import find_stall, unattended_for
 from coord.recipes.queue.storage import QueueKeys
 
 
@@ -250,8 +251,14 @@ class Doctor:
         paused = queue.is_paused()
         self._findings += check_queue(name, depth, paused)
 
-        if depth.queued and not paused:
-            retrier = Retrier(self._client._backend, client_deadline(self._client, DEFAULT))
+        if paused or not depth.queued:
+            return
+
+        retrier = Retrier(self._client._backend, client_deadline(self._client, DEFAULT))
+        if depth.taken:
+            stall = run_blocking(find_stall(QueueKeys(name), BACKLOG_SECONDS, retrier))
+            self._findings += check_stall(name, stall)
+        else:
             waited = run_blocking(unattended_for(QueueKeys(name), BACKLOG_SECONDS, retrier))
             self._findings += check_backlog(name, waited)
 
