@@ -110,6 +110,7 @@ def describe(module: Source, node: ast.stmt | None) -> str:
     if has_decorator(node, "property"):
         return f": {result}"
 
+    # Work on a copy, because the parsed module is cached.
     parameters = copy.copy(node.args)
     replace_defaults(module, parameters)
     text = f"({ast.unparse(parameters)}) -> {result}"

@@ -34,6 +34,7 @@ def main(directory: Path) -> None:
                     client.queue("thumbnails").put("resize")
                 page.wait_for_timeout(1000)
 
+            # "break" is the locks page once more, with the dialog for breaking a lock open.
             for name, path in (*all_pages(client).items(), ("break", "locks")):
                 page.goto(url.partition("?")[0] + path)
                 page.get_by_text("Live", exact=True).wait_for()

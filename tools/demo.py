@@ -94,7 +94,7 @@ class Stage:
                 self._line_added.notify_all()
 
     def wait_for(self, text: str, *, since: float = 0.0, timeout: float = 30.0) -> float:
-        """Wait until an actor prints a line that contains `text`, and return its timestamp.
+        """Wait until an actor has printed a line that contains `text`, at `since` or later. Return its timestamp.
 
         Raises:
             SystemExit: If no such line appears in time.
@@ -111,7 +111,7 @@ class Stage:
                     raise SystemExit(f"the demo failed: no actor printed {text!r} within {timeout:g} s")
 
     def overlaps(self) -> int:
-        """Count how often two actors held the lock at the same time."""
+        """Count the lines printed while more than one actor held the lock; 0 means that there was no overlap."""
         holders = 0
         overlaps = 0
         for _, line in self._lines:
@@ -186,7 +186,10 @@ def play(stage: Stage) -> None:
 
 @contextmanager
 def own_server() -> Iterator[None]:
-    """Run a private local server in a temporary directory."""
+    """Point the clients at a private local server in a temporary directory, and stop it afterwards.
+
+    The first client starts the server. The environment variables are not restored, since the demo then ends.
+    """
     with tempfile.TemporaryDirectory(prefix="coord-demo-", ignore_cleanup_errors=True) as directory:
         os.environ.update(COORD_LOCAL="1", COORD_LOCAL_DIR=str(Path(directory) / "local"))
         for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):

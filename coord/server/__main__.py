@@ -25,7 +25,9 @@ _CONFIG_FILE = "config-file"
 
 
 def run(argv: Sequence[str] | None = None) -> int:
-    """Run a server configured from the command line and the environment, and return the exit code.
+    """Run a server, or a proxy if that is the first word, and return the exit code.
+
+    The configuration comes from the command line and the environment.
 
     Does not return if stopped by a signal; see `coord.server.run.process.serve`.
     """

@@ -12,10 +12,11 @@ from tools.generate.source import ROOT, drafts, path_of
 
 
 def tidied(texts: dict[Path, str]) -> dict[Path, str]:
-    """Remove unused imports and format the code."""
+    """Return the texts with their imports sorted and pruned, their syntax modernized, and formatted."""
     ruff = [sys.executable, "-m", "ruff"]
     rules = ["--select", "I,F401,F811,UP,RUF022", "--config", "lint.isort.split-on-trailing-comma=false"]
 
+    # The files are inside the repository, so that ruff finds its configuration.
     with tempfile.TemporaryDirectory(dir=ROOT) as scratch:
         files = {path: Path(scratch) / f"{number}.py" for number, path in enumerate(texts)}
         for path, file in files.items():

@@ -169,7 +169,7 @@ def converted(module: Source, node: ast.stmt) -> str:
 
 
 def blocking_name(module: Source, name: str) -> str:
-    """Return the blocking module's name for a name in the source module."""
+    """Return the blocking module's name for a name in the source module. A handwritten counterpart wins."""
     origin, original = module.imported.get(name, (module.name, name))
     where = source(origin)
     if original in where.defined and is_async(original):
@@ -197,7 +197,7 @@ def imports(module: Source) -> Iterator[str]:
     for_types = {alias.asname or alias.name for node in module.for_types for alias in node.names}
     for local, (origin, name) in module.imported.items():
         provider = blocking_origin(origin, name)
-        if provider in ("__future__", blocking_module(module.name)):
+        if provider in ("__future__", blocking_module(module.name)):  # already in the header, or defined right there
             continue
 
         if is_async(name) or name in RENAMED:

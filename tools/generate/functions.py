@@ -106,7 +106,10 @@ class Imports:
 
 
 def constructor(module: Source, owner: ast.ClassDef, imports: Imports) -> tuple[Source, Function, str | None]:
-    """Find `__init__` in the class or its first bases. Also return the type argument passed to that base."""
+    """Find `__init__` in the class, or else by following each first base.
+
+    Returns its module, the function, and the first type argument that is given to a base on the way, if any.
+    """
     variable = None
     while True:
         own = [node for node in owner.body if isinstance(node, Function) and node.name == "__init__"]
@@ -126,7 +129,7 @@ def constructor(module: Source, owner: ast.ClassDef, imports: Imports) -> tuple[
 
 
 def literal(module: Source, default: ast.expr) -> ast.expr:
-    """Replace a constant with its value, which is more useful in a signature."""
+    """Replace a constant with its value, which is more useful in a signature. The sentinel `DEFAULT` stays."""
     if not isinstance(default, ast.Name) or default.id == "DEFAULT":
         return default
 
@@ -213,6 +216,7 @@ def definition(name: str, imports: Imports, *, blocking: bool, method: bool) -> 
         docstring = f"{docstring.splitlines()[0]}\n\nSee `{package}.{name}`."
     else:
         del parameters.args[0]
+        # A decorator is applied at import time, so it gets the function `default` and looks up the client on each use.
         client = "default" if name in table("DECORATORS") else "default_or_later()"
         passed = [client, *arguments(parameters)]
 

@@ -80,7 +80,7 @@ def subscript_arguments(node: ast.Subscript) -> list[ast.expr]:
 
 def path_of(name: str) -> Path:
     """Return the file of a module, whether or not it exists."""
-    path = ROOT / name.replace("coord.recipes", "recipes").replace(".", "/")
+    path = ROOT / name.replace("coord.recipes", "recipes").replace(".", "/")  # that package is a top-level folder
     if path.is_dir():
         return path / "__init__.py"
     return path.with_suffix(".py")

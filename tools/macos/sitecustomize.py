@@ -53,6 +53,7 @@ def getsockopt_with_peer_pid(self: socket.socket, *arguments: Any) -> Any:
 
 def hide_linux(event: str, arguments: tuple[Any, ...]) -> None:
     """Block abstract sockets, and access to /proc from anything but psutil."""
+    # The arguments of this event are the socket and the address. An abstract address begins with a zero byte.
     if event == "socket.bind" and arguments[1][:1] in ("\0", b"\0"):
         raise FileNotFoundError(errno.ENOENT, "macOS has no abstract sockets")
 

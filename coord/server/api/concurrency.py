@@ -59,7 +59,7 @@ class ConcurrencyApi:
     # --- Lock
 
     async def lock(self, ctx: Context, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Acquire a lock. The key is deleted if the call is cancelled.
+        """Acquire a lock. The caller's key is deleted if the call is cancelled while it waits.
 
         Raises:
             Refused: If the lease does not exist or expires while waiting.
@@ -88,7 +88,7 @@ class ConcurrencyApi:
     # --- Election
 
     async def campaign(self, ctx: Context, request: election_pb2.CampaignRequest) -> election_pb2.CampaignResponse:
-        """Wait until the caller is the leader. Its key is deleted if the call is cancelled.
+        """Wait until the caller is the leader. Its key is deleted if the call is cancelled while it waits.
 
         Raises:
             Refused: If the lease does not exist.
@@ -106,7 +106,7 @@ class ConcurrencyApi:
         """Update the leader's value.
 
         Raises:
-            Refused: If the caller is no longer the leader.
+            Refused: If the request has no leader key, or that key no longer exists with its creation revision.
         """
         leader = _leader_of(request)
         lease = await self._lease(ctx, leader.lease)
@@ -204,7 +204,7 @@ class ConcurrencyApi:
         key = b"%b/%x" % (name, lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value, lease=lease))
         get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))
-        entered = await _response(self._kv.txn(ctx, _if_created(key, 0, success=[put], failure=[get])))
+        entered = await _response(self._kv.txn(ctx, _if_created(key, revision=0, success=[put], failure=[get])))
         if entered.succeeded:
             return entered, mvcc_pb2.KeyValue(key=key, value=value, create_revision=entered.header.revision)
 
@@ -215,6 +215,8 @@ class ConcurrencyApi:
         """Wait until there is no older key under the name. Return whether there was one.
 
         Only the newest of the older keys is watched, so that a release wakes a single waiter.
+
+        If the wait fails or is cancelled, the caller's key `own` is deleted, so that it blocks nobody.
         """
         waited = False
         try:
@@ -257,7 +259,7 @@ class ConcurrencyApi:
     async def _events(
         self, after: int, key: bytes, range_end: bytes = b""
     ) -> AsyncGenerator[tuple[rpc_pb2.ResponseHeader, mvcc_pb2.Event], None]:
-        """Yield the changes after a revision."""
+        """Yield the changes after a revision, each with a header. Raise `Refused` if they are compacted."""
         arrived = asyncio.Event()
         watching = self._hub.open(arrived.set)
         try:

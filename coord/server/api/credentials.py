@@ -90,7 +90,7 @@ class Passwords:
         cost = _cost_of(hashed)
         if cost > self._cost_max:  # from a restored snapshot or an older version
             _log.warning("rejecting a login: the password hash's cost is too high for --bcrypt-cost", cost=cost)
-        if not 0 < cost <= self._cost_max:
+        if not 0 < cost <= self._cost_max:  # 0 means that it is not a bcrypt hash
             return False
 
         # Take the connection's turn, and then the host's.
@@ -99,8 +99,8 @@ class Passwords:
             host_turn = self._turns.setdefault(host, asyncio.Lock())
             await host_turn.acquire()
 
-            # The slot stays occupied even if the client cancels. Otherwise an attacker could treat "no immediate
-            # response" as "wrong password" and guess at the speed of the faster hash.
+            # The host's turn lasts until the check ends, even if the client cancels. Otherwise an attacker could treat
+            # "no immediate response" as "wrong password" and guess at the speed of the faster hash.
             checking = asyncio.create_task(self._check(password.encode()[:PASSWORD_BYTES_MAX], hashed))
             checking.add_done_callback(lambda _: host_turn.release())
             return await asyncio.shield(checking)
@@ -182,6 +182,7 @@ class JsonWebTokens:
         except (OSError, ValueError, jwt.PyJWTError) as error:
             raise ConfigError(f"auth: invalid auth options: {error}") from error
 
+        # Tokens are verified with the public half of the private key, if it has one.
         self._signing = private
         if hasattr(private, "public_key"):
             self._verifying = private.public_key()
@@ -190,6 +191,7 @@ class JsonWebTokens:
         if self._verifying is None:
             raise ConfigError("auth: missing key data")
 
+        # The HS methods use a shared secret, so there is no pair to compare.
         is_key_pair = private is not None and public is not None and not self._method.startswith("HS")
         if is_key_pair and public != self._verifying:
             raise ConfigError("auth: public and private keys don't match")

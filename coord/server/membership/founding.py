@@ -52,7 +52,7 @@ def describe(stored: Newcomer, config: ServerConfig, random: Random) -> Newcomer
     The stored ID is kept only together with a founding record, under which the other founders may have begun. Any other
     directory gets a new one, because it may be a disk image of a machine that has since voted under the stored ID.
     """
-    founders = []
+    founders = []  # empty tells the others that this server does not found with them
     if config.may_found and not stored.alone:
         founders = sorted(map(address_of, config.members().values()))
     member_id = stored.member.ID if stored.founding.members else new_member_id(random)
@@ -140,6 +140,7 @@ def founded(own: Newcomer, record: Founding) -> Membership:
     record_hash = sha256(record.SerializeToString(deterministic=True)).digest()
     cluster_id = int.from_bytes(record_hash[:8], "big")
     identity = MemberIdentity(cluster_id, own.member.ID)
+    # A founder without the restored snapshot of the record gets it from the others.
     return Membership(identity, record.members, record, has_state=own.digest == record.digest)
 
 

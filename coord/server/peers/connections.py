@@ -130,6 +130,7 @@ class OutgoingConnection:
 
             while True:
                 async with asyncio.timeout(MISSED_PINGS * PING_SECONDS):
+                    # Each ping is one byte. Several that have piled up get a single response.
                     if not await reader.read(MISSED_PINGS):
                         raise ConnectionError("the member closed the connection")
                 self.write(frame(b""))
@@ -189,6 +190,7 @@ class IncomingConnection:
 
         try:
             while self._missed_pings < MISSED_PINGS and not self._failure.done():
+                # Send a ping, which counts as missed until any data arrives from the sender.
                 self._missed_pings += 1
                 self._exchange.transport.write(b"\n")
                 await asyncio.wait((self._failure,), timeout=PING_SECONDS)

@@ -68,7 +68,7 @@ async def discover_cluster(config: ServerConfig) -> None:
         return
 
     own = tuple(sorted(config.initial_advertise_peer_urls))
-    if discovery.domain:
+    if discovery.domain:  # DNS; otherwise a discovery service
         founders = await find_founders(config)
         own = await keep_trying(lambda: _own_record(own, founders))
         if own not in founders and config.initial_cluster_state == "existing":
@@ -135,7 +135,7 @@ def _listed(name: str, urls: PeerUrls) -> str:
 
 
 async def _founders_in_service(service: _V2Service | _V3Service, entry: tuple[str, str] | None) -> list[PeerUrls]:
-    """Register `entry` if it is given and there is room, and return the founders.
+    """Register `entry` if it is given and there is room, and return the founders: the first to have registered.
 
     Raises:
         NotYet: Too few servers have registered, or the service is unavailable.
@@ -161,6 +161,7 @@ async def _founders_in_service(service: _V2Service | _V3Service, entry: tuple[st
 
 
 def _parse_size(text: str | None) -> int:
+    """Return the cluster size from the token's size key. Raise `DiscoveryError` if it is missing or invalid."""
     if text is None:
         raise DiscoveryError("discovery: size key not found; `coord discovery new` creates a token")
     if not text.isdecimal() or not int(text):
@@ -273,6 +274,7 @@ class _V3Service:
             raise NotYet(problem) from error
 
     async def _log_in(self, user: str, password: str) -> None:
+        """Get a token for the later calls. A service without authentication needs none."""
         try:
             response = await self._send(methods.AUTHENTICATE, name=user, password=password)
         except Refused as error:

@@ -103,7 +103,10 @@ class Peers:
         return peer is not None and peer.connected(seconds)
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send each message to its recipient, dropping any that cannot be sent."""
+        """Send each message to its recipient, with one write per connection.
+
+        A message that cannot be written is reported as dropped. One for an unknown member is dropped silently.
+        """
         batches: dict[OutgoingConnection, list[Message]] = {}
         for message in messages:
             peer = self._peers.get(message.to)
@@ -123,7 +126,7 @@ class Peers:
         """Call a method on another member.
 
         Raises:
-            Refused: The member rejected the call or did not respond in time.
+            Refused: The member is unknown or unreachable, rejected the call, or did not respond in time.
         """
         peer = self._peer(member)
         with as_refusal():
@@ -222,7 +225,7 @@ class Peer:
         await asyncio.gather(*(channel.close() for channel in self._channels.values()), *self._closing)
 
     def channel(self, connection: OutgoingConnection) -> Any:
-        """Return the gRPC channel to the URL that `connection` uses."""
+        """Return the gRPC channel that belongs to `connection`, opening one to its current URL if needed."""
         old = self._channels.get(connection)
         if old is not None:
             if connection.connected_at is None or not is_failing(old):

@@ -92,7 +92,7 @@ class Introduction:
 
         try:
             member = int(metadata.get(SENDER_KEY, ""), 16)
-            version = int(metadata.get(DATA_VERSION_KEY, 1))
+            version = int(metadata.get(DATA_VERSION_KEY, 1))  # a sender that reports none has the first version
         except ValueError:
             raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY} or {DATA_VERSION_KEY}")) from None
         return cls(member=member, version=version, urls=tuple(urls))

@@ -57,7 +57,7 @@ class Senders:
             if not streams:
                 del self._streams[member]
                 self._set_route(member, [])
-                if self._members.get(member) is None:
+                if self._members.get(member) is None:  # only the versions of members are remembered
                     del self._versions[member]
 
     def __contains__(self, member: int) -> bool:

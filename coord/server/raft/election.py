@@ -55,7 +55,7 @@ def count_own_vote(core: Core) -> None:
 
 
 def on_vote_response(core: Core, message: Message) -> None:
-    """Count a voter's response if it belongs to the current campaign."""
+    """Count a voter's response if it belongs to the current campaign. A rejection may abort the campaign."""
     if message.reject and _learn_commit(core, message.commit, message.log_term):
         return
 
@@ -83,7 +83,7 @@ def _learn_commit(core: Core, index: int, term: int) -> bool:
         log.commit_to(index)
         # A follower has no campaign to abort, and cannot read its log while it installs a snapshot.
         if core.role is not Role.FOLLOWER and log.has_unapplied_change():
-            become_follower(core, core.term, 0)
+            become_follower(core, core.term, leader=0)
             return True
     return False
 
@@ -97,7 +97,7 @@ def _count_vote(core: Core, voter: int, *, granted: bool) -> None:
         else:
             become_leader(core)
     elif result is VoteResult.LOST:
-        become_follower(core, core.term, 0)
+        become_follower(core, core.term, leader=0)
 
 
 def _record_vote(core: Core, voter: int, *, granted: bool) -> VoteResult:
@@ -119,14 +119,16 @@ def on_vote_request(core: Core, message: Message) -> None:
     for_later_term = pre_vote and message.term > core.term
     can_vote = repeats_vote or undecided or for_later_term
 
+    # A rejection exchanges the two members' commit indexes; see `_learn_commit`. In the request, `hint` is the term of
+    # the entry at `commit`.
     if not (can_vote and core.log.up_to_date(message.index, message.log_term)):
         commit = core.log.committed
         core.send(response, message.sender, reject=True, commit=commit, log_term=core.log.term(commit))
         if core.role is not Role.LEADER and message.sender in core.tracker.progress:
             # A pre-vote leaves this member in its term, whose leader may lack the committed entries. `on_append` would
-            # acknowledge them to that leader, so enter the sender's term first.
+            # acknowledge them to that leader, so enter the sender's term first. That is one below the pre-vote's.
             if message.commit > commit and message.term - 1 > core.term:
-                become_follower(core, message.term - 1, 0)
+                become_follower(core, message.term - 1, leader=0)
             _learn_commit(core, message.commit, message.hint)
         return
 

@@ -207,7 +207,10 @@ class Log:
             self.committed = index
 
     def max_appliable_index(self) -> int:
-        """Return the index of the last entry that is both committed and persisted locally, and so can be applied."""
+        """Return the index of the last entry that is both committed and persisted locally, and so can be applied.
+
+        It is 0 while a received snapshot is not installed, because nothing can be applied before that.
+        """
         if self.unstable.snapshot is not None:
             return 0
         return min(self.committed, self.unstable.offset - 1)

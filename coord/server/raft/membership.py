@@ -58,7 +58,7 @@ def set_config(core: Core, config: Config) -> ConfState:
     # By default, a removed leader keeps leading without counting itself, because its followers have yet to commit the
     # removal.
     if core.id not in config.voters and core.settings.step_down_on_removal:
-        roles.become_follower(core, core.term, 0)
+        roles.become_follower(core, core.term, leader=0)
         return config.to_state()
 
     replication.commit(core)  # the quorum may have become smaller

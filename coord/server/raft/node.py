@@ -153,7 +153,10 @@ class RaftNode:
         return reading.read(self._core, ReadRequest(self._core.id, token))
 
     def local_read_index(self) -> int:
-        """Return the read index if this member leads as the only voter and so needs no confirmation; otherwise -1."""
+        """Return the read index if this member leads as the only voter and so needs no confirmation; otherwise -1.
+
+        It is also -1 until that leader has committed an entry in its term.
+        """
         core = self._core
         leads_alone = core.role is Role.LEADER and core.tracker.sole_voter == core.id
         if leads_alone and core.committed_in_term:
@@ -196,7 +199,7 @@ class RaftNode:
         if log.unstable.entries or log.committed != self._last_commit:  # most common cases first
             return True
 
-        self._build_messages()
+        self._build_messages()  # deferred messages count as work too
         return bool(
             log.max_appliable_index() > log.applied
             or core.messages

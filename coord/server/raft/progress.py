@@ -106,6 +106,7 @@ class Progress:
         Returns:
             False if the response is stale.
         """
+        # A rejection is stale if a pipelined entry is known to match by now, or if it is not for the latest probe.
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False

@@ -38,7 +38,7 @@ def begin_round(core: Core) -> None:
         return
 
     index = core.log.committed
-    if core.tracker.sole_voter == core.id:
+    if core.tracker.sole_voter == core.id:  # it is its own quorum, so no heartbeats are needed
         requests = reads.queued
         reads.queued = []
         for request in requests:

@@ -44,7 +44,7 @@ def _accept_term(core: Core, message: Message) -> bool:
     if message.term < core.term:
         _answer_earlier_term(core, message)
         return False
-    if message.term == core.term and core.term > 0:
+    if message.term == core.term and core.term > 0:  # 0 is not a term; `_accept_later_term` ignores it
         return True
     return _accept_later_term(core, message)
 
@@ -59,7 +59,7 @@ def _accept_later_term(core: Core, message: Message) -> bool:
     requests_vote = kind in (Kind.VOTE, Kind.PRE_VOTE)
     if requests_vote and election.heard_leader_recently(core) and not election.is_transfer(message):
         return False
-    if not message.term:
+    if not message.term:  # only forwarded requests may lack a term
         return False
 
     if kind is Kind.PRE_VOTE or (kind is Kind.PRE_VOTE_RESP and not message.reject):
@@ -138,6 +138,7 @@ def on_append(core: Core, message: Message) -> None:
         core.send(Kind.APP_RESP, message.sender, index=matched)
         return
 
+    # The hint is the last entry at which the logs may still match.
     hint, hint_term = log.find_conflict(min(message.index, log.last_index), message.log_term)
     core.send(Kind.APP_RESP, message.sender, index=message.index, reject=True, hint=hint, log_term=hint_term)
 
@@ -153,6 +154,7 @@ def on_snapshot(core: Core, message: Message) -> None:
     """Restore a snapshot, which the leader sends in place of compacted entries."""
     follow(core, message)
     restored = message.snapshot is not None and restore(core, message.snapshot)
+    # Without the snapshot, only the committed entries are known to match the leader's.
     matched = core.log.last_index if restored else core.log.committed
     core.send(Kind.APP_RESP, message.sender, index=matched)
 
@@ -174,7 +176,7 @@ def restore(core: Core, snapshot: SnapshotMetadata) -> bool:
         return False
 
     log.restore(snapshot)
-    core.tracker.progress = {}
+    core.tracker.progress = {}  # `set_config` would keep the progress that refers to the old log
     membership.set_config(core, config)
     return True
 
@@ -205,6 +207,7 @@ def on_append_response(core: Core, message: Message) -> None:
 def _on_rejection(core: Core, message: Message, progress: Progress) -> None:
     """Move back to where the follower's log may match, and probe from there."""
     hint = message.hint
+    # Skip the leader's entries with a later term than the follower has at its hint. 0 means that term is unknown.
     if message.log_term > 0:
         hint, _ = core.log.find_conflict(hint, message.log_term)
 
@@ -221,8 +224,8 @@ def _resume(core: Core, index: int, progress: Progress) -> None:
     elif progress.state is ProgressState.REPLICATE:
         progress.inflights.free_to(index)
     elif progress.match + 1 >= core.log.first_index:
-        # The member may have installed a different snapshot from the pending one, but the leader has all the entries
-        # after it.
+        # The state is SNAPSHOT. The member may have installed a different snapshot from the pending one, but the leader
+        # has all the entries after it.
         progress.replicate()
 
 
@@ -332,9 +335,9 @@ def _tick_leader(core: Core) -> None:
 
 
 def check_quorum(core: Core) -> None:
-    """Step down unless a quorum has responded since the last check."""
+    """Step down unless a quorum has responded since the last check, and start the next period."""
     if not core.tracker.quorum_active():
-        become_follower(core, core.term, 0)
+        become_follower(core, core.term, leader=0)
 
     for member, progress in core.tracker.progress.items():
         if member != core.id:

@@ -19,7 +19,7 @@ def append(core: Core, kind: int, data: bytes) -> bool:
     Empty entries are always accepted, as is an entry of any size when nothing else is pending.
     """
     limit = core.settings.max_uncommitted_size
-    if limit:
+    if limit:  # 0 means no limit, and nothing is counted
         size = len(data)
         if size and core.uncommitted_size and core.uncommitted_size + size > limit:
             return False

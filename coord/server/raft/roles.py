@@ -58,6 +58,7 @@ def become_leader(core: Core) -> None:
     core.pending_change = core.log.last_index
     core.term_start = core.log.last_index + 1
 
+    # The leader counts towards the quorum like a follower, with the entries that are on its disk.
     own = core.tracker.progress[core.id]
     own.state = ProgressState.REPLICATE
     own.recent_active = True

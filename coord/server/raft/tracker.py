@@ -33,6 +33,7 @@ class Tracker:
         """Switch to `config`. New members count as active because they have not had a chance to respond yet."""
         known = self.progress
         self.config = config
+        # Probing a new member begins with the last entry, or with index 1 if the log is empty.
         self.progress = {
             member: known.get(member) or self._new_progress(max(last_index, 1), recent_active=True)
             for member in sorted(config.members)

@@ -41,6 +41,7 @@ def accepts(core: Core, message: Message) -> bool:
         case Kind.HEARTBEAT:
             return message.commit <= core.log.last_index
         case Kind.APP:
+            # Only the start of the log, index 0, has no term.
             return _entries_follow(message) and (message.log_term > 0 or not message.index)
         case Kind.SNAP:
             return _has_valid_snapshot(message)
@@ -56,6 +57,7 @@ def _entries_follow(message: Message) -> bool:
 
 
 def _has_valid_snapshot(message: Message) -> bool:
+    """Return whether the message has a snapshot with a consistent membership."""
     if message.snapshot is None:
         return False
     try:

@@ -98,7 +98,10 @@ def encode(
 
 
 def encode_change(request_id: int, member_id: int, change: MembershipChange) -> bytes:
-    """Encode a membership change as the data of a `CONF_CHANGE` entry."""
+    """Encode a membership change as the data of a `CONF_CHANGE` entry.
+
+    The entry holds the change twice: as Raft sees it, and in an envelope for the state machine.
+    """
     kind = _CHANGE_KINDS.get(change.kind, ChangeKind.UPDATE)
     if change.kind == MembershipChange.ADD:
         kind = ChangeKind.ADD_LEARNER if change.member.isLearner else ChangeKind.ADD_VOTER
@@ -157,6 +160,7 @@ def etcd_size(envelope: Envelope, request_id: int) -> int:
     body_size: int = getattr(envelope, str(field)).ByteSize()
 
     # Each field begins with a tag of one byte. The user's name is also preceded by its length.
+    # etcd's header has the request ID and, if there is a user, the name and the auth revision.
     header_size = 1 + len(varint(request_id))
     if envelope.user:
         header_size += 2 + len(envelope.user.encode()) + 1 + len(varint(envelope.auth_revision))

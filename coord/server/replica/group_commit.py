@@ -61,6 +61,7 @@ class GroupCommit:
         This is also called for writes of other members' proposals. Those do not restart a running delay; otherwise a
         member that receives them every few milliseconds would hold back its own proposals until their clients time out.
         """
+        # The next write has been delayed enough already, or `skip_next_delay` was called.
         if self._delays >= MAX_DELAYS:
             return
 

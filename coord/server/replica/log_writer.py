@@ -84,12 +84,16 @@ class WalWriter:
         return self._wal.remaining_bytes
 
     def persist(self, ready: Ready, done: Callable[[], None]) -> bool:
-        """Write and sync the batch on the worker. A failure is fatal, and `done` is never called."""
+        """Write and sync the batch on the worker, then call `done`. Return True instead if it needs no sync.
+
+        A failed write is fatal, and `done` is then never called.
+        """
         if not ready.must_sync:
             # Only the commit index has changed, which is safe to lose.
             self._commit = ready.hard_state or self._commit
             return True
 
+        # A received snapshot is written as a mark, so the count starts again.
         if ready.snapshot is not None:
             self.bytes_since_snapshot = 0
         self.bytes_since_snapshot += total_size(ready.entries)
@@ -107,6 +111,7 @@ class WalWriter:
                 return
 
             done()
+            # On a full disk, preallocation is left to the periodic call instead of failing after every write.
             if self._wal.needs_preallocation and not self._wal.low_space:
                 self.maintain()
 

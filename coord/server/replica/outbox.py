@@ -41,17 +41,18 @@ class Outbox:
         self._active_until[member] = self._loop.time() + ACTIVE_SECONDS
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Send or delay the messages."""
+        """Send the messages, except that appends without entries and heartbeats for reads may be delayed."""
         immediate: list[Message] = []
         quorum = None
         for message in messages:
             delay = False
             if message.kind is Kind.APP:
-                # This append supersedes a delayed one. If it has no entries, it carries only the commit index.
+                # This append supersedes a delayed one. Without entries it carries only the commit index, which can
+                # wait unless the follower has recently forwarded a request.
                 self._delayed.get(Kind.APP, {}).pop(message.to, None)
                 delay = not message.entries and self._active_until.get(message.to, 0) <= self._loop.time()
             elif message.kind is Kind.HEARTBEAT and message.context:
-                # A heartbeat with a context confirms reads.
+                # A heartbeat with a context confirms reads, for which the fastest followers are enough.
                 quorum = quorum or self._fastest_quorum()
                 delay = message.to not in quorum
 

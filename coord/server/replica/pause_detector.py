@@ -39,11 +39,11 @@ class PauseDetector:
         """Return the current time, first extending leases if the loop was paused since the last call."""
         now = self._clock()
         last = self._last
-        if last is None:
+        if last is None:  # before `start`
             return now
 
         self._last = now
-        pause = now - last - TICK_SECONDS
+        pause = now - last - TICK_SECONDS  # that much passes between two ticks anyway
         if pause > PAUSE_SECONDS:
             _log.warning("the server was paused; extending all leases", seconds=round(pause, 3))
             self._extend_leases(pause)

@@ -113,15 +113,16 @@ class EmbeddedServer:
         make_server = partial(Server, config, memory=self._path is None, customize_table=self._customize_table)
         run = _Run(make_server, config.listen_client_urls[0], home)
 
-        # Stop the server when this object is collected, or when the process exits.
+        # The finalizer stops the server when this object is collected. At exit it would run too early, before clients
+        # revoke their leases, so `_stop_at_exit` then stops the servers in `_servers` instead.
         finalizer = weakref.finalize(self, run.stop)
-        finalizer.atexit = False  # would run too early, before clients revoke their leases
+        finalizer.atexit = False
         _servers.add(self)
 
         try:
             run.start()
         except BaseException:
-            finalizer()
+            finalizer()  # calls `run.stop` now, and never again
             raise
         return run
 
@@ -202,7 +203,7 @@ class _Run:
             raise LocalServerError(f"the embedded server could not start: {self._failure}") from self._failure
 
     def stop(self) -> None:
-        """Stop the server, join the thread, and remove the socket directory.
+        """Stop the server, join the thread, and remove the socket directory. Does nothing in a forked child.
 
         Raises:
             LocalServerError: The thread did not exit.
@@ -228,6 +229,7 @@ class _Run:
         shutil.rmtree(self._home, ignore_errors=True)
 
     def _main(self) -> None:
+        """Run the server's loop. This is the server's thread; it wakes up `start` however it ends."""
         try:
             event_loops.run(self._serve())
         except BaseException as error:  # noqa: BLE001 - raised by `start`

@@ -26,7 +26,10 @@ class IdleGarbageCollector:
         self._last_collection = time.monotonic()
 
     def check(self) -> None:
-        """Collect if there have been no calls since the last check. Call this every `GC_CHECK_SECONDS`."""
+        """Collect if the server is idle and the oldest generation has grown, or after `GC_MAX_INTERVAL` in any case.
+
+        It is idle if there have been no calls since the last check. Call this every `GC_CHECK_SECONDS`.
+        """
         calls = self._calls()
         now = time.monotonic()
         idle = calls == self._last_calls

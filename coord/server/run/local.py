@@ -80,7 +80,7 @@ class LocalServerFiles:
         Raises:
             FileNotFoundError: If one of them was deleted.
         """
-        if self._released:
+        if self._released:  # `release_if_idle` has removed the socket
             return
         if self._has_data() and self.socket.exists() and self._has_lock_file():
             return
@@ -91,9 +91,12 @@ class LocalServerFiles:
         raise FileNotFoundError(f"files in {self._directory} were deleted")
 
     def outlast_leases(self) -> None:
-        """If the data is gone, wait until its leases have expired. The next server would grant their locks again."""
+        """If the data is gone, wait for its leases to expire, but at most `LINGER_SECONDS`.
+
+        The next server would grant their locks again.
+        """
         if not self._has_data():
-            Mailbox().wait(min(self._longest_ttl, LINGER_SECONDS))
+            Mailbox().wait(min(self._longest_ttl, LINGER_SECONDS))  # nothing is posted to it, so this only sleeps
 
     def _has_data(self) -> bool:
         return (self._directory / "data").exists()

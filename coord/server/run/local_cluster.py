@@ -148,7 +148,7 @@ class LocalCluster:
             f"--listen-peer-urls={member.peer_url}",
             f"--initial-advertise-peer-urls={member.peer_url}",
             f"--initial-cluster={cluster}",
-            "--ready-fd=0",  # on Windows, children inherit only the standard descriptors
+            "--ready-fd=0",  # the pipe is its stdin, since on Windows children inherit only the standard descriptors
             *self._flags,
         ]
         # If this process is a systemd service, a member's notifications would change the state of the service.
@@ -160,13 +160,13 @@ class LocalCluster:
                     command, stdin=member_end, stdout=log, stderr=log, env=environment
                 )
         finally:
-            os.close(member_end)
+            os.close(member_end)  # so that the reader sees the end of the pipe when the member exits
         return ready
 
     def signal(self, member: MemberProcess, number: int) -> None:
         """Send a signal to a running member: SIGKILL simulates a crash, SIGSTOP and SIGCONT a hung machine.
 
-        Windows has only SIGTERM, which kills the member.
+        After SIGKILL or SIGTERM, this waits for the member to exit. Windows has only SIGTERM, which kills the member.
         """
         if member.process is not None and member.running:
             member.process.send_signal(number)
@@ -212,6 +212,7 @@ def _read_message(pipe: int, message: Future[bytes]) -> None:
 
 
 def _wait_ready(member: MemberProcess, ready: Future[bytes], deadline: float) -> None:
+    """Wait for a member's readiness message. Raise `Unavailable` if it exits first or the deadline passes."""
     try:
         message = ready.result(max(0.0, deadline - time.monotonic()))
     except TimeoutError:

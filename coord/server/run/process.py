@@ -113,7 +113,10 @@ def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> 
 
 
 async def _run_server(server: Server, stopping: asyncio.Event, watchdog: Watchdog | None = None) -> int:
-    """Start the server, wait until it should stop, and stop it. Return the exit code."""
+    """Start the server, wait until it should stop, and stop it. Return the exit code.
+
+    If discovery finds the cluster full and the fallback is "proxy", a proxy runs instead.
+    """
     ending = asyncio.ensure_future(_first(stopping.wait(), server.wait_stopping()))
 
     loop = asyncio.get_running_loop()
@@ -191,7 +194,7 @@ def _notify_ready(config: ServerConfig) -> None:
 
 def _notify_ready_fd(fd: int) -> None:
     """Notify the parent process that the server is ready for clients (--ready-fd)."""
-    if fd < 0:
+    if fd < 0:  # the flag was not given
         return
     try:
         os.write(fd, b"ready\n")

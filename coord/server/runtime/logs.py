@@ -99,6 +99,7 @@ def configure(level: str, style: str, outputs: Sequence[str]) -> list[logging.Ha
 
 
 def _make_handler(destination: str) -> logging.Handler:
+    """Return the handler for a standard stream, /dev/null or a file."""
     if destination == "stderr":
         return logging.StreamHandler(sys.stderr)
     if destination == "stdout":

@@ -168,7 +168,10 @@ def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) ->
 
 
 def after(first: Pending[Any] | None, start: Callable[[], T]) -> T | Pending[Any]:
-    """Call `start` once `first` is done, and return a `Pending` for its result. If `first` is None, just call it."""
+    """Call `start` once `first` has succeeded, and return a `Pending` for its result or for either error.
+
+    If `first` is None, just call `start` and return its result.
+    """
     if first is None:
         return start()
     return Chained(first, start)

@@ -45,7 +45,7 @@ class Job(Pending[T]):
     def abort(self, error: BaseException) -> None:
         """Stop the work and fail with `error`, unless it is done."""
         if not self.done:
-            if getgeneratorstate(self.steps) != GEN_RUNNING:
+            if getgeneratorstate(self.steps) != GEN_RUNNING:  # a job that aborts itself cannot be closed
                 self.steps.close()
             self.fail(error)
 
@@ -87,14 +87,14 @@ class Scheduler:
             self._loop.call_soon(self._refill)
 
     def start(self, steps: Steps[T], lane: object = None) -> Job[T]:
-        """Queue a job, by default in its own lane."""
+        """Queue a job, by default in its own lane. After `stop`, the job fails immediately."""
         job = Job(steps)
         if self._stopped:
             job.abort(Refused(STOPPED))
-        elif lane in self._lanes:
+        elif lane in self._lanes:  # the lane is active, and gets to this job by itself
             self._lanes[lane].append(job)
         else:
-            if lane is None:
+            if lane is None:  # the job itself names a lane that no other job can share
                 lane = job
             self._lanes[lane] = deque((job,))
             self._resume(lane)
@@ -136,8 +136,12 @@ class Scheduler:
             job.abort(error)
 
     def _step(self, steps: Steps[Any]) -> bool:
-        """Advance `steps` by about `STEP` units. Return False if they have to wait."""
-        units = 1
+        """Advance `steps` by about `STEP` units. Return False if they have to wait.
+
+        Raises:
+            StopIteration: If they have finished. Its value is their result.
+        """
+        units = 1  # even a step that reports no work is charged
         limit = min(STEP, self.budget)
         try:
             while (cost := next(steps)) != WAIT:
@@ -194,6 +198,7 @@ class Scheduler:
     def _advance(self, job: Job[Any]) -> bool:
         """Run one step of a job, and complete it if that was its last. Return False if it has to wait."""
         try:
+            # A job that was cancelled in the queue is done without having run.
             return job.done or self._step(job.steps)
         except StopIteration as done:
             job.resolve(done.value)

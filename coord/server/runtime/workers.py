@@ -35,7 +35,7 @@ class WorkerThread:
         self._thread.start()
 
     def submit(self, work: Callable[[], Any], done: Done) -> None:
-        """Run `work`, then call `done(result, exception)` on the loop. One of the two arguments is None."""
+        """Run `work`, then call `done(result, exception)` on the loop. The exception is None on success."""
         self._jobs.append((work, done))
         self._jobs_event.post()
 

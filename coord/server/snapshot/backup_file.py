@@ -94,7 +94,7 @@ def open_backup(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Databa
     """
     with path.open("rb") as file:
         data = bbolt.FileBytes(file.fileno())
-        if check_hash and data:
+        if check_hash and data:  # an empty file is rejected below, as not being a database
             _check_hash(data)
         try:
             yield bbolt.Database(data)
@@ -142,6 +142,7 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
 
 
 def _is_valid_record(bucket: bytes, key: bytes, value: bytes) -> bool:
+    """Return whether a record can be stored, and has the right format if it is a change or a compaction."""
     if bucket == b"key":
         return _is_valid_change(key, value)
     if bucket == b"meta" and key in COMPACTIONS:

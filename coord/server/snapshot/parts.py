@@ -53,6 +53,7 @@ def state_parts(reader: DatabaseReader, after: Position) -> Iterator[tuple[State
             position = _numbered(part, position, bucket_index, part.keys[-1])
             yield part, position
 
+    # The last part has no records, only the log position. Its end lies beyond the last bucket.
     index, term = reader.applied
     last = StateResponse(index=index, term=term)
     yield last, _numbered(last, position, len(_BUCKETS), b"")

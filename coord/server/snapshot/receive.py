@@ -91,6 +91,7 @@ class SnapshotReceiver:
         except (PartRefused, StorageError, OSError, ValueError) as error:
             _log.warning("could not receive the snapshot; the leader will offer it again", error=str(error))
 
+        # The snapshot was installed, is no longer needed, or is unusable.
         await run_in_thread(incoming.discard)
 
     async def _receive(self, member: int) -> bool:
@@ -162,9 +163,10 @@ class IncomingSnapshot:
         self._open_backend()
 
         progress = self.backend.get(Bucket.META, _RECEIVED)
-        if progress is None:
+        if progress is None:  # nothing to resume, so whatever is there is discarded
             self._restart()
         else:
+            # The layout is that of `_flush`: three numbers of eight bytes, then the snapshot's name.
             self._bytes = int.from_bytes(progress[0:8], "big")
             self._parts = int.from_bytes(progress[8:16], "big")
             self._checksum = int.from_bytes(progress[16:24], "big")
@@ -193,6 +195,7 @@ class IncomingSnapshot:
             PartRefused: If the part is corrupt or out of sequence.
             StorageError: If the part cannot be written.
         """
+        # The first part of another snapshot begins a new transfer.
         if part.snapshot != self._snapshot and part.number == 1:
             if self._parts:
                 _log.info("the sender has a newer snapshot; starting the transfer again")
@@ -211,7 +214,7 @@ class IncomingSnapshot:
     def _store(self, part: StateResponse) -> bool:
         """Write a verified part. Return True if it was the last one, which has only the log position."""
         backend = self.backend
-        if part.index:
+        if part.index:  # 0 in all other parts
             backend.delete(Bucket.META, _RECEIVED)
             backend.seal(part.index, part.term)
             backend.flush()

@@ -30,7 +30,7 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
     Source: etcd server/storage/mvcc/watcher_group.go (eventBatch), watchable_store.go (syncWatchers).
     """
     revisions_behind = store.revision - watcher.next_revision + 1
-    if watcher.end == b"":
+    if watcher.end == b"":  # a single key
         key_count = 1
     else:
         key_count = store.index.count_with_deleted(watcher.start, watcher.end)
@@ -39,6 +39,7 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
     has_few_keys = key_count <= max(_FEW_KEYS, min(revisions_behind, budget))
     if has_few_keys and watcher.next_revision > store.compact_revision:
         revisions, end = _read_key_history(store, watcher, budget)
+        # The history is better if it reaches the present, or covers as many revisions as a scan could.
         is_useful = end > store.revision or end - watcher.next_revision >= budget
         yield key_count + len(revisions)
         if is_useful:
@@ -99,12 +100,13 @@ def _add_to_batch(
                 event = encode_change(store, main, change, watcher.options.prev_kv)
                 selected.append(event)
                 size += len(event)
+            # `cost` counts against this watcher's budget. The yielded units go to the scheduler.
             cost += 1 + size // UNIT_BYTES
             yield 2 + size // UNIT_BYTES
 
         watcher.next_revision = main + 1
         if selected:
-            if not watcher.batch:
+            if not watcher.batch:  # `send_batch` returns to this revision if the stream is full
                 watcher.batch_first_revision = main
             watcher.batch.extend(selected)
             watcher.batch_revisions += 1
@@ -116,13 +118,13 @@ def _add_to_batch(
 
 
 def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list[tuple[int, list[bytes]]], int]:
-    """Return the next revisions of the watched keys with their revision keys, and the end revision.
+    """Return the next revisions of the watched keys with their revision keys, and the first revision not covered.
 
     The histories of the keys are merged until the budget is spent, so the cost does not depend on how the changes are
     distributed among the keys.
     """
     index = store.index
-    if watcher.end == b"":
+    if watcher.end == b"":  # a single key
         keys = [watcher.start]
     else:
         keys = index.select_with_deleted(watcher.start, watcher.end)

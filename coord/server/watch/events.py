@@ -22,7 +22,7 @@ class RevisionEvents:
         self._with_previous: dict[int, bytes] = {}
 
     def select(self, options: Options, positions: list[int]) -> Steps[list[bytes]]:
-        """Return the events for the changes at `positions` that pass the filters."""
+        """Return the events for the changes at `positions` that pass the filters. Yields the units of work done."""
         selected = []
         cache = self._with_previous if options.prev_kv else self._plain
         for position in positions:

@@ -98,6 +98,7 @@ class WatchHub:
 
         # For each group of watchers on the same range, find the positions of the changes in that range.
         matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # keyed by group identity
+        # The keys are taken in chunks, so that a full chunk that nobody watches is skipped at a sixteenth of the cost.
         for first in range(0, len(changes.keys), _MATCHED_KEYS):
             keys = changes.keys[first : first + _MATCHED_KEYS]
             if len(keys) == _MATCHED_KEYS and not self._synced.may_match(keys):
@@ -124,7 +125,7 @@ class WatchHub:
         self.unpublished = None
 
     def _deliver(self, watchers: Iterable[Watcher], header: bytes, events: list[bytes]) -> Steps[None]:
-        """Queue the same events of the current revision for all of these watchers."""
+        """Queue the same events of the current revision for these watchers. One whose stream is full is blocked."""
         revision = self._store.revision
         size = sum(map(len, events))
         # The work for one watcher includes copying the events, unless they are too large to be flushed.
@@ -135,7 +136,7 @@ class WatchHub:
             # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
             if events and watcher.synced and watcher.next_revision <= revision:
                 stream = watcher.stream
-                if not stream.queue:
+                if not stream.queue:  # the stream's first response in this step
                     units += _WRITE_UNITS
                 if not stream.enqueue_events(watcher, header, events, size):
                     self._fall_behind(watcher, revision)
@@ -199,10 +200,12 @@ class WatchHub:
             if watcher.batch_bytes > size_before:
                 return  # continue with this watcher until its batch is full
 
+        # Send the batch. A watcher that is still behind afterwards goes to the end of the line.
         del self.lagging[watcher]
         if not send_batch(watcher, self.header):
             stream.block(watcher)
         elif is_compacted:
+            # This response has no revision in its header, as in etcd.
             stream.cancel_compacted(watcher, self._encode_header(0), store.compact_revision)
         elif is_current:
             self._mark_synced(watcher)

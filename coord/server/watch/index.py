@@ -46,7 +46,7 @@ class WatcherIndex(Generic[W]):
         self.count = 0
 
     def add(self, watcher: W, start: bytes, end: bytes | None) -> None:
-        """Add a watcher."""
+        """Add a watcher. An `end` of b"" means the single key `start`, and None means no upper bound."""
         if end == b"":
             watchers = self._single_keys.setdefault(start, {})
         else:
@@ -62,7 +62,7 @@ class WatcherIndex(Generic[W]):
         self.count += 1
 
     def remove(self, watcher: W, start: bytes, end: bytes | None) -> None:
-        """Remove a watcher that was added with the same range."""
+        """Remove a watcher that was added with the same range. For `end`, see `add`."""
         if end == b"":
             watchers = self._single_keys[start]
             del watchers[watcher]

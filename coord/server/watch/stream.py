@@ -72,6 +72,13 @@ class Watcher:
         """The estimated memory usage in bytes."""
         return _WATCHER_OVERHEAD_BYTES + len(self.start) + len(self.end or b"")
 
+    def is_current(self, revision: int) -> bool:
+        """Return whether the watcher has started and has seen `revision`, which is the hub's.
+
+        While the hub is delivering a commit, its revision is -1, so no watcher is current.
+        """
+        return self.synced and self.start_revision <= revision
+
     def matches(self, key: bytes) -> bool:
         """Return True if `key` is in the watched range."""
         if self.end == b"":
@@ -150,14 +157,16 @@ class WatchStream:
 
     def create(self, request: WatchCreateRequest) -> int:
         """Start a watcher and return its ID. If the request is rejected, queue the reason and return `INVALID_ID`."""
+        # etcd's conventions: an empty key stands for the smallest key, a zero byte. An empty `range_end` means a single
+        # key and stays as it is; a zero byte means no upper bound, which is None in a `Watcher`.
         start = request.key or b"\0"
         end: bytes | None = request.range_end
         if end == b"\0":
             end = None
 
-        if request.start_revision < 0:
+        if request.start_revision < 0:  # etcd rejects it with this reason too
             return self.refuse(WATCH_COMPACTED)
-        if end and end <= start:
+        if end and end <= start:  # only a range with an upper bound can be empty
             return self.refuse(WATCH_EMPTY_RANGE)
 
         watch_id = request.watch_id
@@ -186,14 +195,17 @@ class WatchStream:
         return watch_id
 
     def refuse(self, reason: str) -> int:
-        """Queue a response that rejects a create request. Also used for rejections made by the caller."""
+        """Queue a response that rejects a create request, and return `INVALID_ID`.
+
+        It is also used for rejections made by the caller.
+        """
         text = reason.encode()
         reason_field = _CANCEL_REASON_FIELD % (varint(len(text)), text)
         self._enqueue(self._hub.header() + _field_id(INVALID_ID) + _CREATED + _CANCELED + reason_field)
         return INVALID_ID
 
     def cancel(self, watch_id: int) -> bool:
-        """Stop a watcher; no events follow the response. An unknown ID is ignored, as in etcd."""
+        """Stop a watcher; no events follow the response. For an unknown ID, only return False, as etcd ignores it."""
         watcher = self.watchers.get(watch_id)
         if watcher is None:
             return False
@@ -203,28 +215,31 @@ class WatchStream:
         return True
 
     def progress(self) -> bool:
-        """Queue a progress response if all watchers have seen the current revision. Return whether they have."""
+        """Queue a progress response for the whole stream, and return whether one was queued.
+
+        Nothing is queued if the stream has no watchers, or if one of them is behind or starts at a future revision.
+        """
         revision = self._hub.revision
         if not self.watchers:
             return False
-        if not all(watcher.synced and watcher.start_revision <= revision for watcher in self.watchers.values()):
+        if not all(watcher.is_current(revision) for watcher in self.watchers.values()):
             return False
 
-        self._enqueue(self._hub.header() + _field_id(INVALID_ID))
+        self._enqueue(self._hub.header() + _field_id(INVALID_ID))  # this ID addresses all watchers
         return True
 
     def tick_progress(self) -> None:
         """Send progress notifications; called once per interval.
 
-        They are sent to watchers that requested them and have received no events since the last call.
+        They go to the current watchers that requested them and have received no events since the last call, unless the
+        queue is full.
         """
         revision = self._hub.revision
         for watcher in self.watchers.values():
             if not watcher.progress:
                 continue
 
-            is_current = watcher.synced and watcher.start_revision <= revision
-            if watcher.idle and is_current and not self.full:
+            if watcher.idle and watcher.is_current(revision) and not self.full:
                 self._enqueue(self._hub.header() + watcher.id_field)
             watcher.idle = True
 
@@ -252,6 +267,7 @@ class WatchStream:
 
     def pop(self) -> bytes | None:
         """Return the next encoded `WatchResponse`, or None if there is none. The previous one must have been sent."""
+        # The previous response has counted against the quota until now.
         self._release(self._sending_bytes)
         self._sending_bytes = 0
 
@@ -278,6 +294,7 @@ class WatchStream:
         output = self.output
         if not queue:
             return True
+        # A response from `pop` that is still being sent must not be overtaken.
         if output is None or self._sending_bytes or not output.has_room(len(queue), self._bytes):
             return False
 
@@ -335,7 +352,7 @@ class WatchStream:
         return True
 
     def block(self, watcher: Watcher) -> None:
-        """Block a watcher until there is room for its events."""
+        """Block a watcher until there is room for its events. An idle stream can only be waiting for the quota."""
         self.blocked[watcher] = None
         if not self._busy:
             self.quota.waiting[self] = None
