@@ -36,7 +36,7 @@ class Claim:
         on_settled: Called with the revision that has settled the job.
         unconfirmed: The `Settlement.deletes` of requests whose outcome is unknown.
         rejected: Whether the application has called ``nack()``, even if that had no effect.
-        on_extend: Wakes the worker that enforces the visibility timeout.
+        on_change: Wakes the worker when the job has been extended or lost.
     """
 
     requeuer: Requeuer
@@ -46,7 +46,7 @@ class Claim:
     on_settled: Callable[[int], None]
     unconfirmed: set[bool] = field(default_factory=set)
     rejected: bool = False
-    on_extend: Callable[[], None] | None = None
+    on_change: Callable[[], None] | None = None
 
     @property
     def label(self) -> str:

@@ -9,6 +9,7 @@ import pytest
 
 import coord
 from coord.errors import JobFailed, JobLost, WaitTimeout
+from coord.types import Access
 from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, answered, in_thread, until
@@ -117,3 +118,26 @@ def test_a_result_outlives_its_job_and_its_client(client: coord.Client, f: AnyCl
     assert result is not None
     assert result.value == b"42"
     assert 3500 < client.lease.time_to_live(result.lease).remaining < 4200
+
+
+def test_a_role_needs_only_the_keys_of_the_queue(fresh_server: Callable[..., ServerProcess]) -> None:
+    endpoint = fresh_server("--bcrypt-cost=4").endpoint
+    with coord.connect(endpoint) as admin:
+        for user in ("root", "ana"):
+            admin.auth.add_user(user, "secret")
+            admin.auth.add_role(user)
+            admin.auth.grant_role(user, user)
+        admin.auth.grant("ana", "coord/queues/mail/", prefix=True, access=Access.READWRITE)
+        admin.auth.enable()
+
+    with coord.connect(endpoint, user="ana", password="secret") as client:
+        mail = client.queue("mail", ttl=600)
+        hung, following = mail.put_many(["hung", "following"])
+        worker = mail.consume(lambda job: job.id == hung and job.lost.wait(2 * PATIENCE)).start()
+        until(mail.in_progress, "the job runs")
+
+        assert mail.cancel(hung)
+        assert mail.wait(following, timeout=PATIENCE)
+        with pytest.raises(JobFailed, match="was cancelled"):
+            mail.wait(hung)
+        worker.stop()

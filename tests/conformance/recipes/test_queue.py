@@ -92,8 +92,9 @@ def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Cli
     worker, watches = mail.consume(handle).start(), client._backend._hub._inboxes
     assert running.wait(PATIENCE)
     if server_kind != "cluster":  # its faults can fail the probe
-        assert bool(watches) == server_kind.startswith("etcd")
+        assert (len(watches) > 1) == server_kind.startswith("etcd")  # one watcher is for cancellations
     stopping = in_thread(worker.stop)
-    until(lambda: not watches, "the watch is closed")
+    until(lambda: len(watches) == 1, "the watch is closed")
     go_on.set()
     stopping()
+    until(lambda: not watches, "cancellations are no longer watched")

@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants import election, limits, lock, queue
+from tests.simulation.recipes.mutants import election, limits, lock, queue, queue_outcomes
 
 pytestmark = pytest.mark.parametrize(
-    "mutant", [*lock.MUTANTS, *election.MUTANTS, *queue.MUTANTS, *limits.MUTANTS], ids=lambda mutant: mutant.name
+    "mutant",
+    [*lock.MUTANTS, *election.MUTANTS, *queue.MUTANTS, *queue_outcomes.MUTANTS, *limits.MUTANTS],
+    ids=lambda mutant: mutant.name,
 )
 
 

@@ -57,7 +57,7 @@ async def async_misbehave(job: Any) -> None:
 def expire(job: Any) -> None:
     """Let the visibility timeout of a job pass."""
     job._hold.expires_at = 0.0
-    job._claim.on_extend()
+    job._claim.on_change()
 
 
 def test_a_worker_outlives_its_handlers_failures(client: coord.Client, caplog: pytest.LogCaptureFixture) -> None:

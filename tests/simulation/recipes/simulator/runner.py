@@ -70,6 +70,7 @@ SCENARIOS: Final = (
     "lock",
     "locks",
     "queue",
+    "queue_outcomes",
     "rwlock",
     "semaphore",
     "registry",

@@ -1,0 +1,87 @@
+"""Waiting for a job and cancelling it, through a change of leader and beside processes of coord 1.2."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import coord
+from coord.errors import JobFailed
+from tests.e2e.server.test_upgrade import extract
+from tests.support.servers import ETCD, ServerProcess, leader_of, running_cluster
+from tests.support.waiting import PATIENCE, in_thread, sooner_or_later, until
+
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
+RELEASE_1_2 = "72068abc"
+
+OLD_PROGRAM = """
+import sys
+import coord
+
+assert not hasattr(coord.Queue, "wait")
+with coord.connect(sys.argv[1], namespace=sys.argv[2]) as client:
+    mail = client.queue("mail", ttl=4)
+    print(mail.put("from 1.2"), flush=True)
+    client.queue("purged").purge()
+
+    worker = mail.consume(lambda job: job.item == "hung" and print(job.lost.wait(20), flush=True)).start()
+    sys.stdin.read()
+    worker.stop()
+"""
+
+
+def test_producers_workers_and_purges_of_the_previous_release(
+    server: ServerProcess, prefix: bytes, tmp_path: Path
+) -> None:
+    extract(RELEASE_1_2, tmp_path)
+    command = [sys.executable, "-c", OLD_PROGRAM, server.endpoint, prefix.decode()]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+
+    with coord.connect(server.endpoint, namespace=prefix) as client:
+        mail = client.queue("mail")
+        hung, following = mail.put_many(["hung", "following"])
+        purged = client.queue("purged").put("x")
+
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=pipe, stdout=pipe, text=True) as old:
+            assert old.stdout is not None
+            old_id = old.stdout.readline().strip()
+            until(mail.in_progress, "the first job runs")
+            waiting = in_thread(lambda: mail.wait(old_id))
+            until(lambda: client._backend._hub._inboxes, "the last job is watched")
+
+            assert mail.cancel(hung)
+            assert old.stdout.readline() == "True\n"
+            assert waiting()
+
+        assert mail.wait(following, timeout=0)
+        with pytest.raises(JobFailed, match="was cancelled"):
+            mail.wait(hung)
+        with pytest.raises(JobFailed, match="was discarded"):
+            client.queue("purged").wait(purged)
+
+
+@pytest.mark.parametrize("server_name", ["bundled", pytest.param(ETCD, marks=pytest.mark.real_etcd)])
+def test_a_wait_survives_a_change_of_leader(server_name: str) -> None:
+    with running_cluster(server_name) as members:
+        leader = leader_of(members)
+        with coord.connect([member.endpoint for member in members], timeout=PATIENCE) as client:
+            mail = client.queue("mail", ttl=60)
+            done, cancelled = mail.put_many(["done", "cancelled"])
+            waiting_for_done = in_thread(lambda: mail.wait(done))
+            waiting_for_cancelled = in_thread(lambda: mail.wait(cancelled))
+            until(lambda: len(client._backend._hub._inboxes) >= 4, "both jobs are watched")
+
+            leader.kill()
+            sooner_or_later(lambda: client.put("probe", ""), "there is a new leader")
+            mail.take().ack()
+            assert mail.cancel(cancelled)
+
+            assert waiting_for_done()
+            with pytest.raises(JobFailed, match="was cancelled"):
+                waiting_for_cancelled()

@@ -1,0 +1,250 @@
+"""What a cancellation does to a worker. The leases are so long that only the worker's watch can report one in time."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+import coord
+from coord._backend.backend import Watching
+from coord._client import background
+from coord.errors import Compacted, JobLost
+from coord.recipes.queue.taking.settlement import settle
+from coord.recipes.queue.workers import dispatch
+from tests.support.waiting import PATIENCE, in_thread, until
+
+TTL = 3600
+
+
+@pytest.fixture
+def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[coord.Client]:
+    monkeypatch.setattr(background, "STOP_SECONDS", 0.01)
+    with coord.connect("memory://") as made:
+        yield made
+
+
+class Hanging:
+    """A handler that ignores `job.lost`, and returns when the test ends."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, coord.Job] = {}
+        self.release = threading.Event()
+
+    def __call__(self, job: coord.Job) -> None:
+        self.jobs[job.id] = job
+        self.release.wait(2 * PATIENCE)
+
+    def running(self, job_id: str) -> coord.Job:
+        job: coord.Job = until(lambda: self.jobs.get(job_id), "the job runs")
+        return job
+
+
+@pytest.fixture
+def hanging(client: coord.Client) -> Iterator[Hanging]:
+    handler = Hanging()
+    yield handler
+    handler.release.set()
+
+
+def test_a_cancelled_thread_is_replaced_and_the_other_jobs_continue(client: coord.Client, hanging: Hanging) -> None:
+    mail = client.queue("mail", ttl=TTL)
+    cancelled, neighbor, following = mail.put_many(range(3))
+    mail.consume(hanging, concurrency=2).start()
+    job = hanging.running(cancelled)
+
+    assert mail.cancel(cancelled)
+    assert job.lost.wait(PATIENCE)
+    with pytest.raises(JobLost) as lost:
+        job.ack()
+    assert lost.value.cause == "revoked"
+
+    hanging.running(following)
+    hanging.release.set()
+    assert mail.wait(neighbor, timeout=PATIENCE)
+    assert hanging.jobs[neighbor].attempts == 1
+
+
+@pytest.mark.parametrize("first_times_out", [False, True])
+def test_cancellations_do_not_end_a_worker(
+    client: coord.Client,
+    hanging: Hanging,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    first_times_out: bool,
+) -> None:
+    monkeypatch.setattr(dispatch, "STUCK_SECONDS", 0.01)
+    mail = client.queue("mail", ttl=TTL, visibility_timeout="1h", max_attempts=1)
+    first, second, third = mail.put_many(range(3))
+    worker = mail.consume(hanging)._start(fail_if_stuck=True)  # as in `run()`, which needs the main thread
+
+    job = hanging.running(first)
+    if first_times_out:
+        job.extend(0)
+    else:
+        mail.cancel(first)
+    hanging.running(second)
+    mail.cancel(second)
+
+    until(lambda: "no job is taken until one returns" in caplog.text, "the worker reports its stuck handlers")
+    assert third not in hanging.jobs
+    hanging.release.set()
+    assert mail.wait(third, timeout=PATIENCE)
+    assert worker.running
+
+
+def test_a_lost_lease_frees_no_slot(client: coord.Client, hanging: Hanging) -> None:
+    mail = client.queue("mail", ttl=TTL)
+    job_id = mail.put("x")
+    mail.consume(hanging).start()
+    job = hanging.running(job_id)
+
+    client._backend.keeper.lose(job._hold.session, "unreachable")
+    assert job.lost.wait(PATIENCE)
+    with pytest.raises(coord.WaitTimeout):
+        mail.wait(job_id, timeout=0.3)
+    assert hanging.jobs[job_id] is job
+
+
+def test_a_job_that_is_cancelled_while_it_waits_for_a_slot_never_starts(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatch, "EARLY_SECONDS", 2 * PATIENCE)
+    mail = client.queue("mail", ttl=TTL)
+    first, early, last = mail.put_many(range(3))
+    started: list[str] = []
+    received = threading.Event()
+    go_on = threading.Event()
+
+    async def slow_settle(*args: Any) -> list[bool]:
+        go_on.wait(PATIENCE)
+        return await settle(*args)
+
+    def listen(watch: Watching, post: Any) -> None:
+        def after_post() -> None:
+            post()
+            if watch._inbox.has_batch:
+                received.set()
+
+        watch._inbox.listen(after_post)
+
+    monkeypatch.setattr(dispatch, "settle", slow_settle)
+    monkeypatch.setattr(Watching, "listen", listen)
+    mail.consume(lambda job: started.append(job.id)).start()
+    until(lambda: len(mail.in_progress()) == 2, "the next job is claimed")
+
+    assert mail.cancel(early)
+    assert received.wait(PATIENCE)
+    go_on.set()
+    assert mail.wait(last, timeout=PATIENCE)
+    assert started == [first, last]
+
+
+def test_a_cancellation_after_a_nack_leaves_the_handler_alone(client: coord.Client, hanging: Hanging) -> None:
+    mail = client.queue("mail", ttl=TTL)
+    rejected, witness = mail.put_many(range(2))
+    mail.consume(hanging, concurrency=2).start()
+    job = hanging.running(rejected)
+    job.nack(delay="1h")
+
+    assert mail.cancel(rejected)
+    later = hanging.running(witness)
+    mail.cancel(witness)
+    assert later.lost.wait(PATIENCE)
+    assert not job.lost.is_set()
+
+
+def test_a_cancellation_ends_the_grace_period(client: coord.Client, hanging: Hanging) -> None:
+    mail = client.queue("mail", ttl=TTL)
+    job_id = mail.put("x")
+    worker = mail.consume(hanging, grace="1h").start()
+    job = hanging.running(job_id)
+    worker.abandon()
+
+    mail.cancel(job_id)
+    assert job.lost.wait(PATIENCE)
+    worker.wait(timeout=PATIENCE)
+    assert not client._backend._hub._inboxes
+
+
+def test_a_failed_watch_is_replaced_with_the_next_job(
+    client: coord.Client, hanging: Hanging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def poll(_watch: Watching) -> None:
+        raise Compacted("the events are gone")
+
+    mail = client.queue("mail", ttl=TTL)
+    first, second = mail.put_many(range(2))
+    with monkeypatch.context() as patch:
+        patch.setattr(Watching, "poll", poll)
+        mail.consume(hanging).start()
+        job = hanging.running(first)
+        until(lambda: not client._backend._hub._inboxes, "the watch has failed")
+
+    mail.cancel(first)
+    with pytest.raises(JobLost):
+        job.put("result")
+
+    job = hanging.running(second)
+    mail.cancel(second)
+    assert job.lost.wait(PATIENCE)
+
+
+def test_without_a_thread_for_the_watch_the_keeper_reports_the_loss(
+    client: coord.Client, hanging: Hanging, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client._backend._hub, "_start", Mock(side_effect=RuntimeError("can't start new thread")))
+    mail = client.queue("mail", ttl=6)
+    first, second = mail.put_many(range(2))
+    mail.consume(hanging).start()
+    hanging.running(first)
+
+    mail.cancel(first)
+    hanging.running(second)
+
+
+def test_a_coroutine_is_cancelled_and_a_function_in_its_thread_is_replaced() -> None:
+    async def main() -> None:
+        started = asyncio.Queue[str]()
+        interrupted = asyncio.Queue[str]()
+        release = threading.Event()
+
+        async def handle(job: coord.aio.Job) -> None:
+            started.put_nowait(job.item)
+            try:
+                if job.item == "task":
+                    await asyncio.Event().wait()
+                await job.to_thread(release.wait, 2 * PATIENCE if job.item == "thread" else 0)
+            except asyncio.CancelledError:
+                interrupted.put_nowait(job.item)
+                raise
+
+        async with coord.aio.connect("memory://") as client, asyncio.timeout(PATIENCE):
+            mail = client.queue("mail", ttl=TTL)
+            task, thread, last = await mail.put_many(["task", "thread", "last"])
+            mail.consume(handle).start()
+            try:
+                for job_id in (task, thread):
+                    await started.get()
+                    assert await mail.cancel(job_id)
+                assert await mail.wait(last)
+            finally:
+                release.set()
+            assert [await interrupted.get(), await interrupted.get()] == ["task", "thread"]
+
+    asyncio.run(main())
+
+
+def test_closing_the_client_right_after_the_start_never_hangs(client: coord.Client) -> None:
+    client.queue("mail").put_many(range(100))
+
+    def start_and_close() -> None:
+        with coord.connect(client.endpoints[0]) as own:
+            own.queue("mail").consume(lambda job: None).start()
+
+    for _ in range(100):
+        in_thread(start_and_close)()
