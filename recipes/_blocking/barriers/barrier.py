@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from coord._backend.backend import Backend, WatchTarget
@@ -32,6 +33,7 @@ from coord.recipes.barriers.barrier import (
     BarrierState,
     Round,
     _state_after,
+    _state_if_changed,
     parse_arrival,
 )
 
@@ -203,7 +205,7 @@ class Barrier(BarrierProperties):
                 if isinstance(outcome, Arrival):
                     own = outcome
                     break
-                state = self._read(retrier)
+                state = outcome
             own = self._own_arrival(state, ticket)
 
         if own.state != PASSED:
@@ -233,7 +235,10 @@ class Barrier(BarrierProperties):
         # The round is full, and ends when the action of its last party has returned.
         if current.arrived >= self.parties:
             targets = [WatchTarget(self._round_key), self._deletions]
-            run_blocking(retrier.watch(targets, state.revision + 1, lambda _: True))
+            catch_up = partial(_state_if_changed, self._all_keys, state, own, retrier)
+            change = run_blocking(retrier.watch_from_now(targets, state.revision, lambda _: True, catch_up))
+            if isinstance(change, BarrierState):
+                return change
             return self._read(retrier)
 
         # Without an action, the last party arrives and completes the round in one transaction.
@@ -272,8 +277,8 @@ class Barrier(BarrierProperties):
         )
         return _state_after(run_blocking(retrier.txn(request)))
 
-    def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | bool | None:
-        """Wait until the party's key holds the outcome. Any other result means that a party may be missing."""
+    def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | BarrierState:
+        """Wait for the event with the party's outcome. Return the current state if anything else ends the wait."""
         # The parties of earlier rounds delete their keys as they leave, which does not concern this round.
         finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
 
@@ -289,7 +294,12 @@ class Barrier(BarrierProperties):
         predecessors = [party for party in state.waiting if party.position == own.position - 1]
         deletions = [WatchTarget(party.item.key, puts=False) for party in predecessors] or [self._deletions]
         targets = [WatchTarget(own.item.key), *deletions]
-        return run_blocking(retrier.watch(targets, state.revision + 1, outcome))
+
+        catch_up = partial(_state_if_changed, self._all_keys, state, own, retrier)
+        change = run_blocking(retrier.watch_from_now(targets, state.revision, outcome, catch_up))
+        if isinstance(change, Arrival | BarrierState):
+            return change
+        return self._read(retrier)  # a party may be missing
 
     def _broken(self, number: int) -> BarrierBroken:
         return BarrierBroken(f"barrier {self.name!r} is broken", name=self.name, round=number)

@@ -32,7 +32,7 @@ def time_out_after(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]
         action()
         raise CallTimeout("no event arrived in time")
 
-    monkeypatch.setattr(Retrier, "watch", watch)
+    monkeypatch.setattr(Retrier, "watch_from_now", watch)
 
 
 @each_conflict

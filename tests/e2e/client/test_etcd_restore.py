@@ -26,7 +26,7 @@ def etcd() -> Iterator[ServerProcess]:
         yield server.start()
 
 
-def restore(etcd: ServerProcess) -> None:
+def restore(etcd: ServerProcess, *, bump: bool = True) -> None:
     """Stop the server, and replace its data with the snapshot."""
     etcd.kill()
     shutil.rmtree(etcd.data_dir)
@@ -38,7 +38,8 @@ def restore(etcd: ServerProcess) -> None:
         f"--data-dir={etcd.data_dir}",
     )
     identity = f"--initial-cluster=default={etcd.peer_url}", f"--initial-advertise-peer-urls={etcd.peer_url}"
-    subprocess.run([*command, *identity, "--bump-revision=1000000000", "--mark-compacted"], check=True)
+    revision = ("--bump-revision=1000000000", "--mark-compacted") if bump else ()
+    subprocess.run([*command, *identity, *revision], check=True)
 
 
 def locks(client: coord.Client, ttl: float) -> list[Any]:

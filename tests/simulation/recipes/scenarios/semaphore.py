@@ -112,7 +112,7 @@ class SemaphoreScenario(Contention):
         for client in self.world.clients:
             # An idle coroutine that is not watching is pausing before a retry.
             waiting = [ticket.key for ticket in client.keeper.tickets if stands_in_line(ticket)]
-            watches = {id(watcher.inbox) for watcher in client.backend.hub.watchers.values()}
+            watches = {id(watcher.inbox) for watcher in client.backend.hub.awaited}
             if client.stopped or now < client.cut_until or len(watches) < len(waiting):
                 continue
             for key in waiting:

@@ -1,0 +1,144 @@
+"""A call of each kind that watches from now, with the action that ends its wait.
+
+Each function takes two clients, or two backends without a network, and prepares a call that blocks on the first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple
+
+from coord import Election, Lock, Queue
+from coord._core.coroutines import run_blocking
+from coord.ops import Delete, Get, Op, Put, Txn
+from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.timeouts import AcquireOptions
+from coord.types import Barrier, DoubleBarrier, Once, RWLock, Semaphore
+
+TTL = 600
+TIMEOUT = 60
+
+
+class Blocked(NamedTuple):
+    """A call that waits for up to `TIMEOUT` seconds. After `release`, it succeeds and leaves nothing held.
+
+    Attributes:
+        close: Leaves the other client's ``with`` block, for a test that does not call `release`.
+    """
+
+    call: Callable[[], object]
+    release: Callable[[], object]
+    close: Callable[[], object] = lambda: None
+
+
+def commit(client: Any, *ops: Op) -> Any:
+    return run_blocking(client._backend.txn(Txn(then=ops), deadline=None))
+
+
+def _pass_through(block: Any) -> None:
+    with block:
+        pass
+
+
+def _behind(holder: Any, waiter: Any) -> Blocked:
+    held = ExitStack()
+    held.enter_context(holder)
+    return Blocked(call=partial(_pass_through, waiter), release=held.close, close=held.close)
+
+
+def lock(client: Any, other: Any) -> Blocked:
+    return _behind(Lock(other, "lock", ttl=TTL), Lock(client, "lock", ttl=TTL, timeout=TIMEOUT))
+
+
+def reader(client: Any, other: Any) -> Blocked:
+    return _behind(RWLock(other, "rw", ttl=TTL).write(), RWLock(client, "rw", ttl=TTL, timeout=TIMEOUT).read())
+
+
+def election(client: Any, other: Any) -> Blocked:
+    return _behind(Election(other, "vote", ttl=TTL).lead(), Election(client, "vote", ttl=TTL, timeout=TIMEOUT).lead())
+
+
+def once(client: Any, other: Any) -> Blocked:
+    Once(other, "once", ttl=TTL).reset()
+    waiter = Once(client, "once", ttl=TTL, timeout=TIMEOUT)
+    held = ExitStack()
+    held.enter_context(Once(other, "once", ttl=TTL).begin())
+    return Blocked(call=partial(waiter.run, lambda: None), release=held.close, close=held.close)
+
+
+def semaphore(client: Any, other: Any) -> Blocked:
+    """The permit that is released is not the one directly ahead."""
+    oldest = Semaphore(other, "pool", 2, ttl=TTL).acquire()
+    newest = Semaphore(other, "pool", 2, ttl=TTL).acquire()
+
+    def call() -> None:
+        with Semaphore(client, "pool", 2, ttl=TTL, timeout=TIMEOUT):
+            newest.release()
+
+    return Blocked(call, release=oldest.release)
+
+
+def barrier(client: Any, other: Any) -> Blocked:
+    waiter = Barrier(client, "step", 2, timeout=TIMEOUT, ttl=TTL)
+    return Blocked(call=waiter.wait, release=Barrier(other, "step", 2, ttl=TTL).wait)
+
+
+def full_barrier(client: Any, other: Any) -> Blocked:
+    """The only party of the current round is still running the action."""
+    root = b"coord/cyclic-barriers/full/"
+    commit(other, Put(root + b"round", b"round 1: 1 of 1"), Put(root + b"1-1", b"waits in round 1 as 0"))
+
+    waiter = Barrier(client, "full", 1, timeout=TIMEOUT, ttl=TTL)
+    return Blocked(call=waiter.wait, release=Barrier(other, "full", 1).reset)
+
+
+def double_barrier_entry(client: Any, other: Any) -> Blocked:
+    waiter = DoubleBarrier(client, "entry", 2, ttl=TTL, timeout=TIMEOUT)
+
+    def pass_through(party: DoubleBarrier) -> None:
+        party.enter()
+        party.__exit__(Exception, Exception(), None)  # after an error, a party does not wait for its group
+
+    return Blocked(
+        call=partial(pass_through, waiter), release=partial(pass_through, DoubleBarrier(other, "entry", 2, ttl=TTL))
+    )
+
+
+def double_barrier_exit(client: Any, other: Any) -> Blocked:
+    waiter = DoubleBarrier(client, "exit", 1, ttl=TTL, timeout=TIMEOUT)
+    waiter.enter()
+
+    # Add a second party to the group.
+    root = b"coord/double-barriers/exit/"
+    (own,) = commit(other, Get(root, root + b"\xff")).range(0).items
+    commit(other, Put(root + b"1-1", own.value))
+    return Blocked(call=waiter.leave, release=partial(commit, other, Delete(root + b"1-1")))
+
+
+def take(client: Any, other: Any, name: str = "mail") -> Blocked:
+    def call() -> None:
+        Queue(client, name, ttl=TTL).take(timeout=TIMEOUT).ack()
+
+    return Blocked(call, release=partial(Queue(other, name).put, "job"))
+
+
+def second_take(client: Any, other: Any) -> Blocked:
+    """Another idle consumer is first, and leaves."""
+    consumers = WaitQueue(other._backend, lock_rules(b"coord/queues/shared/line"))
+    first = run_blocking(consumers.take(b"", AcquireOptions(TTL, None)))
+    blocked = take(client, other, "shared")
+
+    def release() -> None:
+        blocked.release()
+        run_blocking(first.withdraw())
+
+    return Blocked(blocked.call, release)
+
+
+Prepare = Callable[[Any, Any], Blocked]
+
+CONTENDERS: tuple[Prepare, ...] = (lock, reader, election, once, semaphore)
+PARTIES: tuple[Prepare, ...] = (barrier, full_barrier, double_barrier_entry)
+ALL: tuple[Prepare, ...] = (*CONTENDERS, *PARTIES, double_barrier_exit, take, second_take)
