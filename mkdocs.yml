@@ -189,6 +189,7 @@ nav:
       - reference/queues.md
       - reference/errors.md
       - reference/logs.md
+      - reference/probes.md
       - reference/troubleshooting.md
       - reference/cli.md
       - reference/commands.md

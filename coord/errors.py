@@ -258,7 +258,8 @@ class PermissionDenied(RequestRefused):
 class AuthenticationFailed(RequestRefused):
     """The server did not accept the user name, password, token or certificate.
 
-    Check the credentials passed to `connect`, and the ``COORD_USER`` and ``COORD_PASSWORD`` variables.
+    Check the credentials passed to `connect` or `configure`. ``COORD_USER`` and ``COORD_PASSWORD`` apply only if no URL
+    is passed.
     """
 
 

@@ -7,6 +7,7 @@ Web frameworks::
     fastapi            FastAPI and Starlette: the lifespan, jobs, and dependencies for locks and configuration
     _request_locks     its middleware, which owns the locks of a request
     flask              settings, responses to lock conflicts, and a readiness probe
+    _readiness         when FastAPI's and Flask's probes report that the application is ready
     django             settings, responses to lock conflicts, leader-only commands, and migrations
 
 Calling a service by its name::

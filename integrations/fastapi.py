@@ -6,7 +6,9 @@ to register and too late to deregister, so `coord.serving` follows the server's 
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
@@ -14,10 +16,12 @@ from datetime import timedelta
 from typing import Any, TypeVar, cast
 from uuid import UUID
 
+import coord
 from coord import aio
 from coord._core.callables import async_call, async_completed, check_arguments, is_async, wraps_async
 from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError
+from coord.integrations._readiness import Readiness
 
 try:
     from starlette.exceptions import HTTPException
@@ -44,8 +48,10 @@ class Coord:
             listens on. If it has no port, the server's port is added.
         metadata: Further information about the instance.
         drain: Seconds for which the server still accepts connections after the instance was deregistered.
-        url: Where to connect. By default the server of `coord.configure` or of the environment.
+        url: Where to connect. By default the server of `coord.configure` or of the environment. With a URL, variables
+            such as ``COORD_USER`` are ignored; pass it to `coord.configure` instead, along with the credentials.
         namespace: A prefix for all keys, with the same default.
+        options: Further arguments of `coord.serving`, such as check, weight, zone and ttl.
     """
 
     def __init__(
@@ -57,11 +63,13 @@ class Coord:
         drain: float = 0.5,
         url: str | None = None,
         namespace: str | None = None,
+        **options: Any,
     ) -> None:
+        inspect.signature(aio.register).bind_partial(**options)  # raises for an unknown name, even without a service
+
         self._service = service
         self._address = address
-        self._metadata = metadata
-        self._drain = drain
+        self._options: dict[str, Any] = {"metadata": metadata, "drain": drain, **options}
         self._url = url
         self._namespace = namespace
 
@@ -69,6 +77,7 @@ class Coord:
         self._jobs: dict[str, Callable[[], object]] = {}
         self._client: aio.Client | None = None
         self._serving: Any = None
+        self._readiness: Any = None
         self._has_locks = False
 
     @asynccontextmanager
@@ -90,16 +99,27 @@ class Coord:
                     start()
 
                 if self._service:
-                    serving = client.serving(self._service, self._address, drain=self._drain, metadata=self._metadata)
+                    serving = client.serving(self._service, self._address, **self._options)
                     self._serving = await serving.open()
 
-                async with request_locks(app if self._has_locks else None):
+                async with self._becoming_ready(client), request_locks(app if self._has_locks else None):
                     yield
             finally:
                 if self._serving:
                     await self._serving.close()
                 self._client = None
                 self._serving = None
+
+    @asynccontextmanager
+    async def _becoming_ready(self, client: aio.Client) -> AsyncIterator[None]:
+        """Send the request that `ready` depends on, without delaying the startup."""
+        self._readiness = Readiness(client, self._serving)
+        request = self._readiness.confirm_access(self._service, self._options.get("layout", "coord"))
+        task = asyncio.create_task(request, name="coord-ready")
+        try:
+            yield
+        finally:
+            task.cancel()
 
     async def client(self) -> aio.Client:
         """The client of the application, as a dependency: ``client: Client = Depends(coordinator.client)``.
@@ -230,11 +250,20 @@ class Coord:
         return function
 
     async def ready(self, request: Request) -> JSONResponse:
-        """A non-blocking readiness endpoint: status 200, or 503 while coord's server is unreachable."""
-        health = (await self.client()).health
-        ready = health.ok and not (self._serving and self._serving.leaving)
-        status = 200 if ready else 503
-        return JSONResponse({"ready": ready, "coord": health.state.value}, status)
+        """A readiness endpoint: status 200 once this worker has started working, and until it is leaving.
+
+        The status is 503 until a request with the worker's credentials has succeeded and, in the worker that registers
+        the service, until it is registered. The first probe waits for that for at most half a second. A later outage of
+        coord's server only shows in the body.
+
+        The status is also 503 if the renewal of leases or the watch stream has died, or if the registration was
+        refused.
+        """
+        await self.client()  # raises if the lifespan is not running
+
+        # The application's blocking code has a client of its own.
+        body, status = await self._readiness.respond(coord.default_client().failures)
+        return JSONResponse(body, status)
 
     def _name(self, function: Callable[..., object], name: str | None) -> str:
         """Return the cluster-wide name of a job: `name`, or else the names of the service and the function."""

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
+import threading
 
 import coord
+from coord._core import fork
+from coord._core.coroutines import run_blocking
+from coord.integrations._readiness import Readiness
 
 try:
     from flask import Flask
@@ -25,6 +29,7 @@ class Coord:
     """
 
     def __init__(self, app: Flask | None = None) -> None:
+        self._readiness: dict[int, Readiness] = {}  # by process, because a forked worker inherits no thread
         if app is not None:
             self.init_app(app)
 
@@ -62,7 +67,22 @@ class Coord:
         app.extensions["coord"] = self
 
     def ready(self) -> tuple[dict[str, object], int]:
-        """View for readiness probes that never blocks: status 200, or 503 while coord's server is unreachable."""
-        health = coord.default_client().health
-        status = 200 if health.ok else 503
-        return {"ready": health.ok, "coord": health.state.value}, status
+        """View for readiness probes: status 200 once this worker has started working, and until it is leaving.
+
+        The status is 503 until a request with the worker's credentials has succeeded. The first probe starts that
+        request, and waits for it for at most half a second. A later outage of coord's server only shows in the body.
+
+        The status is also 503 if the renewal of leases or the watch stream has died, or if the registration of
+        `coord.serving` was refused.
+        """
+        client = coord.default_client()
+        readiness = self._readiness.get(fork.generation())
+
+        # Not done in `init_app`, which may run before a fork, or for a command that needs no server.
+        if readiness is None or readiness.client is not client:
+            readiness = Readiness(client)
+            confirm = readiness.confirm_access
+            threading.Thread(target=lambda: run_blocking(confirm()), name="coord-ready", daemon=True).start()
+            self._readiness[fork.generation()] = readiness
+
+        return run_blocking(readiness.respond())

@@ -195,6 +195,7 @@ ORIGINS = {
         "Access": ("coord._core.model", "Access"),
         "Alarm": ("coord._core.model", "Alarm"),
         "AuthStatus": ("coord._core.model", "AuthStatus"),
+        "BackgroundFailure": ("coord._core.model", "BackgroundFailure"),
         "ClusterMember": ("coord._core.model", "ClusterMember"),
         "Default": ("coord._core.model", "Default"),
         "DeleteResult": ("coord._core.model", "DeleteResult"),

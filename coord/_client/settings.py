@@ -12,7 +12,7 @@ from typing import Final
 from coord._client import address
 from coord._client.address import SCHEME_USES_TLS, Endpoint
 from coord._client.certificate_fields import common_name
-from coord._client.tls import Tls, read_file
+from coord._client.tls import ContextCache, Tls, read_file
 from coord._core.callables import check_inline
 from coord.errors import UsageError
 
@@ -89,12 +89,14 @@ class Settings:
         tls: Certificates for https endpoints. None uses the system trust store.
         user: User name; None for no authentication.
         password: The user's password, or a source that is read before each login.
+        contexts: What has been loaded from `tls`.
     """
 
     endpoints: tuple[Endpoint, ...]
     tls: Tls | None = None
     user: str | None = None
     password: Password | None = field(default=None, repr=False)
+    contexts: ContextCache = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.endpoints:
@@ -109,6 +111,8 @@ class Settings:
             raise UsageError(f"password must be a str, a Path or a function, got {type(self.password).__name__}")
         if not isinstance(self.tls, Tls | None):
             raise UsageError(f"tls must be a coord.Tls(ca=…, cert=…, key=…), got {self.tls!r}")
+
+        object.__setattr__(self, "contexts", ContextCache(self.tls))
 
     @property
     def identity(self) -> str:

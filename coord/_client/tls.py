@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
+from coord._core.log_queue import log_queue
+from coord._core.logs import SafeLogger
 from coord._system.files import secret_file
 from coord.errors import UsageError
+
+logger = SafeLogger("coord.connection")
 
 PathOrPem = str | os.PathLike[str] | bytes
 
@@ -18,7 +23,7 @@ class Tls:
     """TLS settings: ``coord.connect("https://db:2379", tls=coord.Tls(ca="ca.pem"))``.
 
     Each certificate or key is either the path of a PEM file or PEM data as bytes. Files are reloaded when they change,
-    so new connections pick up a renewed certificate.
+    so new connections pick up a renewed certificate. Until the new files can be loaded, the previous ones stay in use.
 
     Attributes:
         ca: Certificate authorities to trust instead of the system's.
@@ -46,9 +51,43 @@ class Tls:
         return f"Tls({', '.join(shown)})"
 
 
-def file_stamps(tls: Tls) -> tuple[int, ...]:
-    """Return the modification times of the files, which show whether they have to be reloaded."""
-    return tuple(_stamp(source) for source in (tls.ca, tls.cert, tls.key))
+class ContextCache:
+    """The latest SSL context that could be created from a client's files.
+
+    All connections of the client share it, because one may be the first to its endpoint while the files are replaced.
+    """
+
+    def __init__(self, tls: Tls | None = None) -> None:
+        self.tls = tls or Tls()
+        self._loaded: tuple[tuple[int, ...], ssl.SSLContext] | None = None  # with the stamps of its files
+        self._logged_stamps: tuple[int, ...] = ()
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context, and create it anew if a file has changed.
+
+        Raises:
+            UsageError, OSError: If the files cannot be loaded, and never could.
+        """
+        stamps = tuple(_stamp(source) for source in (self.tls.ca, self.tls.cert, self.tls.key))
+        if self._loaded is None:
+            self._loaded = (stamps, ssl_context(self.tls))
+
+        loaded_stamps, context = self._loaded
+        if stamps == loaded_stamps:
+            return context
+
+        # A renewal writes one file after the other. In between, the certificate does not match the key.
+        try:
+            context = ssl_context(self.tls)
+        except (OSError, UsageError) as error:
+            if stamps != self._logged_stamps:
+                self._logged_stamps = stamps
+                text = "the changed certificate files cannot be loaded, so the previous ones stay in use: %s"
+                log_queue.add(logger, logging.WARNING, text, str(error))
+            return context
+
+        self._loaded = (stamps, context)
+        return context
 
 
 def ssl_context(tls: Tls) -> ssl.SSLContext:

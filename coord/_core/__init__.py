@@ -26,6 +26,7 @@ coroutines.py, which explains how one algorithm serves both threads and asyncio.
       notices         wakes threads and event loops in batches, in order of urgency
       atomic          a flag and a slot that only the first caller gets to set
       weak            iterates safely over a weak dictionary
+      retained        keeps open objects alive until they or their clients are closed
       gil             refuses free-threaded Python
 
     Time and failures
@@ -38,6 +39,7 @@ coroutines.py, which explains how one algorithm serves both threads and asyncio.
     The life of the process
       fork            resets what a forked child inherits
       signals         exits gracefully on SIGTERM
+      servings        its registered servers, for readiness probes
       shutdown        the exit handler, and the order of its stages
 
     Logs, warnings and metrics

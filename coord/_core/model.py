@@ -344,7 +344,7 @@ class ConnectionState(enum.Enum):
     seconds; the client keeps trying. LOST: One of the client's leases was lost, along with its locks. RECONNECTED: The
     servers are responding again after SUSPENDED or LOST.
 
-    If an exception has ended the thread that renews leases, the client stays LOST and must be replaced.
+    If an exception has ended the renewal of leases or the watch stream, the client stays LOST and must be replaced.
     """
 
     NEW = "new"
@@ -372,6 +372,21 @@ class Health:
     def ok(self) -> bool:
         """False while the state is SUSPENDED or LOST."""
         return self.state not in (ConnectionState.SUSPENDED, ConnectionState.LOST)
+
+
+@dataclass(frozen=True, slots=True)
+class BackgroundFailure:
+    """Background work that has failed without a caller to raise the exception to. See `coord.Client.failures`.
+
+    Attributes:
+        name: What has failed, such as "consume mail". The text is for people, and may change.
+        error: The exception.
+        fatal: Whether it was the renewal of leases or the watch stream, so that the client must be replaced.
+    """
+
+    name: str
+    error: BaseException
+    fatal: bool = False
 
 
 class Default(enum.Enum):

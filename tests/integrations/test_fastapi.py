@@ -254,16 +254,18 @@ def test_jobs_need_names_of_their_own():
         bound.leader_only(make)
 
 
-def test_readiness(monkeypatch):
+def test_an_unknown_option_is_an_error():
+    with pytest.raises(TypeError, match="user"):
+        Coord(user="shop")
+
+
+def test_readiness_in_starlette_without_a_service():
     bound = Coord(url="memory://")
     app = Starlette(lifespan=bound.lifespan)
     app.add_route("/ready", bound.ready)
     with TestClient(app) as browser:
-        assert (browser.get("/ready").status_code, browser.get("/ready").json()["ready"]) == (200, True)
-        lost = coord.types.Health(coord.ConnectionState.LOST, 0.0)
-        monkeypatch.setattr(coord.aio.Client, "health", lost)
-        answer = browser.get("/ready")
-        assert (answer.status_code, answer.json()) == (503, {"ready": False, "coord": "lost"})
+        until(lambda: browser.get("/ready").status_code == 200, "it is ready")
+        assert browser.get("/ready").json() == {"ready": True, "coord": "connected", "failures": 0}
 
 
 async def listen() -> asyncio.Server:

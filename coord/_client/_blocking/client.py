@@ -17,7 +17,7 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client._blocking.leases.api import Leases
 from coord._client._blocking.maintenance import Maintenance
 from coord._client._blocking.watch import Watch
-from coord._client.background import BackgroundTask, BackgroundTasks, TaskFunction, health_listener
+from coord._client.background import FAILURES_MAX, BackgroundTask, BackgroundTasks, TaskFunction, health_listener
 from coord._client.client import HISTORY_SECONDS, PAGE_SIZE, SESSION_TTL, ClientBase
 from coord._client.leases.session import Session
 from coord._client.network_backend import BlockingBackend
@@ -32,6 +32,7 @@ from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
 from coord._core.model import (
     DEFAULT,
+    BackgroundFailure,
     ClusterMember,
     Default,
     DeleteResult,
@@ -413,6 +414,22 @@ class Client(ClientBase, Recipes):
         """
         self._server_address.check_process()
         return self._unchecked_backend
+
+    @property
+    def failures(self) -> tuple[BackgroundFailure, ...]:
+        """The background work that has failed without a caller receiving the exception. Never blocks.
+
+        A worker, view, registration, periodic job or leader's loop is listed until it is stopped or closed, or until
+        its handle's ``wait()`` has raised the exception. Work that returns, or that retries through an outage, has not
+        failed. There are at most 100 entries, and none once the client is closed.
+        """
+        if self.closed:
+            return ()
+
+        failures = self._tasks.failures()
+        failures += self._unchecked_backend.keeper.failures()
+        failures += list(self._reset_detector.monitor.fatal_failures.values())  # last, so that these are never cut off
+        return tuple(failures[-FAILURES_MAX:])
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
         """Run a coroutine function as a background task until the client is closed, passing it the backend.

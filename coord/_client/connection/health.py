@@ -13,7 +13,7 @@ from coord._core.atomic import AtomicFlag, AtomicSlot
 from coord._core.error_groups import TRANSIENT
 from coord._core.log_queue import log_queue
 from coord._core.logs import SafeLogger
-from coord._core.model import ConnectionState, Health
+from coord._core.model import BackgroundFailure, ConnectionState, Health
 from coord._core.waiting import Listeners
 from coord.errors import CoordError
 
@@ -50,6 +50,7 @@ class HealthMonitor:
     Attributes:
         steady: Whether the last report was a success, so that further successes need not be reported.
         reconnected: Notified by the first response after a failure, however brief the outage was.
+        fatal_failures: What has been reported to `part_failed`, by name.
     """
 
     def __init__(self) -> None:
@@ -60,6 +61,7 @@ class HealthMonitor:
         """Reset to the NEW state: a forked child inherits neither connections nor listeners."""
         self._health = Health(ConnectionState.NEW, time.time())
         self._final: Health | None = None  # separate, so that no concurrent report can overwrite it
+        self.fatal_failures: dict[str, BackgroundFailure] = {}
         self.steady = False
         self._outage: AtomicSlot[Outage] = AtomicSlot()
         self._listeners = Listeners()
@@ -115,8 +117,9 @@ class HealthMonitor:
             # The servers are reachable. Without this, an application that sends no more requests would stay LOST.
             self._become(ConnectionState.RECONNECTED)
 
-    def keeper_failed(self, error: CoordError) -> None:
-        """Report that the client can no longer renew leases. It stays LOST, however well the servers respond."""
+    def part_failed(self, name: str, error: CoordError) -> None:
+        """Report that the keeper or the watch stream has died. The client stays LOST, even if the servers respond."""
+        self.fatal_failures[name] = BackgroundFailure(name=name, error=error, fatal=True)
         self._final = Health(ConnectionState.LOST, time.time(), error)
         self._listeners.notify()
 

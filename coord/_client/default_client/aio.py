@@ -67,7 +67,7 @@ def default_client() -> AsyncClient:
 def discard_ended_loops() -> None:
     """Discard the clients of closed loops. Each references its loop, so they would never be garbage-collected.
 
-    Their leases are revoked, unless a guard is still in use.
+    Their leases are revoked, unless a guard or an opened registration is still in use.
     """
     for loop in live_keys(loop_clients):
         if loop.is_closed():

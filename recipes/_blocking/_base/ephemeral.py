@@ -17,7 +17,7 @@ class Ephemeral(EphemeralBase[V]):
     def open(self) -> Self:
         """Write the key and wait until it is stored. It remains until this object or the client is closed.
 
-        If this fails, the object is closed and no key is left behind.
+        Neither has to be kept in a variable. If this fails, the object is closed and no key is left behind.
 
         Raises:
             CallTimeout: If the server did not respond in time.
@@ -29,6 +29,8 @@ class Ephemeral(EphemeralBase[V]):
 
     def _open(self, *, scoped: bool) -> Self:
         try:
+            if not scoped:
+                self._retain()
             self._start(scoped=scoped)
             return self.settle(timeout=self._timeout)
         except BaseException:

@@ -12,9 +12,10 @@ from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
+from coord._core.servings import open_servings
 from coord._core.signals import BeforeSigterm
 from coord._core.waiting import in_thread
-from coord.errors import ClosedError, CoordError, UsageError
+from coord.errors import ClosedError, CoordError, RequestRefused, UsageError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.recipe import Background, RecipeClient
@@ -111,6 +112,8 @@ class Serving(Checked):
         self._options = options
 
         self._leaving = False
+        self._started = False  # this worker has registered the server, or has found that another one does
+        self._registration: Registration | None = None
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
         self._task: Background | None = None
@@ -124,6 +127,28 @@ class Serving(Checked):
         """True after SIGTERM or `close`, when the server should no longer receive new clients."""
         return self._leaving
 
+    @property
+    def _starting(self) -> bool:
+        """See `coord._core.servings.Serving`."""
+        if self._started or self._refused:
+            return False
+
+        # The task only polls, so a probe can arrive before it has noticed the socket.
+        try:
+            return served_address(self._address) is not None
+        except UsageError:  # several ports: no worker registers, and the task fails with the same error
+            return False
+
+    @property
+    def _refused(self) -> bool:
+        """See `coord._core.servings.Serving`."""
+        if self._task is not None and isinstance(self._task.error, RequestRefused):
+            return True
+
+        # After the first write, it is the keeper that writes the key again.
+        declared = None if self._registration is None else self._registration._declared
+        return declared is not None and declared.failed
+
     def open(self) -> Self:
         """Start in the background and return immediately. The server is registered as soon as it listens.
 
@@ -136,6 +161,7 @@ class Serving(Checked):
         if self._task is None:
             self._warning.detach()
             self._task = self._client._background(self._serve, name=f"serve {self._service}")
+            open_servings.add(self, self._client._backend.on_close)
             self._before_sigterm.install()
             before_worker_exit(self._master, self._task.stop)
         return self
@@ -147,6 +173,7 @@ class Serving(Checked):
         if self._task is not None:
             self._task.stop(timeout=None)
             self._before_sigterm.remove()
+            open_servings.discard(self)
 
     def __enter__(self) -> Self:
         return self.open()
@@ -198,6 +225,7 @@ class Serving(Checked):
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not lock.take() or self._master.listening
             while not lock.take():
+                self._started = True
                 run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
             served_address(self._address)  # raises if the previous worker left because of a second port
 
@@ -210,6 +238,8 @@ class Serving(Checked):
                 registration._inherit_health(backend)
 
             with registration:
+                self._registration = registration
+                self._started = True
                 try:
                     self._watch_ports(backend)
                 except UsageError:

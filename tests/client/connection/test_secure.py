@@ -19,7 +19,7 @@ from coord._client.address import Endpoint
 from coord._client.http2.exchange import TransportError
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool
-from coord._client.tls import Tls, ssl_context
+from coord._client.tls import ContextCache, Tls, ssl_context
 from coord._core.clock import now
 from coord._wire import frames, statuses
 from coord._wire.frames import frame
@@ -32,7 +32,7 @@ PATH = "/service/Method"
 
 
 def in_a_thread(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
-    calls = Pool(endpoint, tls)
+    calls = Pool(endpoint, ContextCache(tls))
     try:
         return calls.call(PATH, message, now() + 20, ())
     finally:
@@ -41,7 +41,7 @@ def in_a_thread(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
 
 def in_a_task(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
     async def main() -> Any:
-        calls = AsyncPool(endpoint, tls)
+        calls = AsyncPool(endpoint, ContextCache(tls))
         try:
             return await calls.call(PATH, message, now() + 20, ())
         finally:
@@ -153,7 +153,7 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
         thread = threading.Thread(target=serve, args=(listener, context))
         thread.start()
         endpoint = Endpoint(f"127.0.0.1:{listener.getsockname()[1]}", secure=True)
-        calls = Pool(endpoint, Tls(ca=authority.ca))
+        calls = Pool(endpoint, ContextCache(Tls(ca=authority.ca)))
         with contextlib.suppress(TransportError):
             calls.connect(now() + 20)
         ends.wait(0.2)
@@ -168,7 +168,7 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
     ca = tmp_path / "ca.pem"
     ca.write_bytes(Authority(tmp_path / "old").ca.read_bytes())
     with serving(authority.issue("server")) as server:
-        calls = Pool(server.endpoint, Tls(ca=ca))
+        calls = Pool(server.endpoint, ContextCache(Tls(ca=ca)))
         with pytest.raises(TransportError, match="not trusted"):
             calls.call(PATH, b"", now() + 20, ())
         ca.write_bytes(authority.ca.read_bytes())

@@ -12,6 +12,7 @@ import pytest
 
 from coord._client.client import AsyncClient
 from coord._client.tls import Tls
+from coord._core.log_queue import log_queue
 from coord.errors import AuthenticationFailed, CallTimeout, CertificateError, Unavailable, UsageError
 from tests.conftest import make_server
 from tests.support.any_client import KINDS, AnyClient, any_client
@@ -67,6 +68,21 @@ def test_both_sides_show_certificates(secure_server: ServerProcess, authority: A
     from_text = Tls(ca=authority.ca.read_bytes(), cert=cert.read_bytes(), key=key.read_bytes())
     with any_client(kind, secure_server.endpoint, tls=from_text) as f:
         assert f.do(f.client.get("a")).text == "1"
+
+
+def test_the_previous_certificate_is_kept_during_a_renewal(
+    secure_server: ServerProcess, authority: Authority, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Regression: a connection that was opened between the writes of the two files ended workers and views."""
+    tls = authority.tls(f"renewed-{kind}")
+    new_cert, _ = authority.issue("successor")
+    with any_client(kind, secure_server.endpoint, tls=tls) as f:
+        f.do(f.client.get("a"))
+        new_cert.replace(authority.home / f"renewed-{kind}.pem")
+        f.do(f.client.session(timeout=20))  # the keeper opens its first connection
+
+    log_queue.flush(20)
+    assert "the previous ones stay in use" in caplog.text
 
 
 def test_name_in_the_certificate(secure_server: ServerProcess, own: Tls, kind: str) -> None:

@@ -122,7 +122,7 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
     """After SIGTERM the port stays open until the address is deregistered, and no lease is left behind."""
     with serving(tmp_path, client, endpoint, number=1, drain=600) as uvicorn:
         port = port_of(client)
-        assert ready(port) == (200, True)
+        until(lambda: ready(port) == (200, True), "it is ready")
         uvicorn.signal(signal.SIGTERM)
         until(lambda: not client.instances("orders"), "it is deregistered")
         assert ready(port) == (503, False)

@@ -53,7 +53,7 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
                 assert ask(port, "/reports/monday")[0] == 409
                 assert ask(port, "/reports/tuesday")[0] == 200
             assert ask(port, "/reports/monday")[0] == 200
-            assert ask(port, "/ready")[0] == 200
+            until(lambda port=port: ask(port, "/ready")[0] == 200, "it is ready")  # type: ignore[misc]
         with coord.connect(endpoint, namespace="/shop/") as own:
             expected = sorted(f"127.0.0.1:{port}" for port in (usual, preloaded))
             until(lambda: sorted(each.address for each in own.instances("shop")) == expected, "both are registered")
@@ -103,9 +103,12 @@ def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) 
         def statuses() -> tuple[int, int]:
             return ask(port, "/reports/monday")[0], ask(port, "/ready")[0]
 
-        assert statuses() == (200, 200)
+        assert ask(port, "/reports/monday")[0] == 200
+        until(lambda: statuses() == (200, 200), "it is ready")
         server.kill()
-        until(lambda: statuses() == (503, 503), "no lock, and not ready")
+        until(lambda: statuses() == (503, 200), "no lock, but still ready")
+        until(lambda: '"connected"' not in ask(port, "/ready")[1], "the body shows the outage")
+        assert statuses() == (503, 200)
         server.start()
         until(lambda: statuses() == (200, 200), "the lock is acquired")
 

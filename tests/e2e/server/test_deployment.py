@@ -194,7 +194,7 @@ def test_the_application_of_compose_has_a_user_after_the_steps_for_the_console(h
     steps = re.sub(r"docker compose exec (-T )?coord1 ", "", code_blocks("deployment.md", "Console")[0])
     script = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60; docker() {{ :; }}\n{steps}"
     first.run("sh", "-ec", script).check_returncode()
-    assert "requires a user: set COORD_USER" in first.run("coord", "get", "a", "--command-timeout=60").stderr
+    assert "use COORD_USER and COORD_PASSWORD" in first.run("coord", "get", "a", "--command-timeout=60").stderr
     compose.start("app").wait_for("leads and counts", PATIENCE)
 
 

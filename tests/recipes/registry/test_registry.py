@@ -7,6 +7,7 @@ import contextlib
 import gc
 import itertools
 import threading
+import weakref
 from collections.abc import Coroutine, Iterator
 from typing import Any
 
@@ -102,6 +103,23 @@ def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None
         gc.collect()
         assert len(stored(sandbox)) == 2
     assert len(stored(sandbox)) == 1
+
+
+@pytest.mark.parametrize("closed", ["registration", "client"])
+def test_an_opened_registration_keeps_its_client_until_either_is_closed(closed: str) -> None:
+    client = coord.connect("memory://")
+    references: dict[str, Any] = {
+        "client": weakref.ref(client),
+        "registration": weakref.ref(client.register("s", "a:1").open()),
+    }
+    del client
+    gc.collect()
+    assert len(references["client"]().instances("s")) == 1
+
+    with references["client"]():
+        references[closed]().close()
+        gc.collect()
+        assert references["registration"]() is None
 
 
 def test_update() -> None:

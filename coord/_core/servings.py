@@ -1,0 +1,29 @@
+"""The open `serving()` objects of this process, which the readiness probes of the integrations consult."""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from coord._core.retained import Retained
+
+
+class Serving(Protocol):
+    """What a readiness probe needs to know about the registration of a server."""
+
+    @property
+    def leaving(self) -> bool:
+        """Whether the server should no longer receive new clients."""
+        ...
+
+    @property
+    def _starting(self) -> bool:
+        """Whether the server listens, and this worker may still have to write its registration for the first time."""
+        ...
+
+    @property
+    def _refused(self) -> bool:
+        """Whether coord's server has refused the registration."""
+        ...
+
+
+open_servings: Final = Retained[Serving]()

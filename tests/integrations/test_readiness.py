@@ -1,0 +1,277 @@
+"""`/ready` in FastAPI and Flask, on a server in this process. tests/e2e/integrations has real workers and signals."""
+
+from __future__ import annotations
+
+import signal
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from flask import Flask
+
+import coord
+from coord._client.connection import health
+from coord._core.servings import open_servings
+from coord.errors import CallTimeout
+from coord.integrations import _readiness, fastapi, flask
+from coord.testing.server import FaultyServer
+from coord.types import Access
+from tests.support.waiting import PATIENCE, until
+
+ADDRESS = "127.0.0.1:1"
+REFUSED = (503, {"ready": False, "coord": "connected", "failures": 1})
+
+
+@dataclass
+class Worker:
+    """One worker of the application. `call` runs a function of its client, which in FastAPI is a coroutine function."""
+
+    probe: Callable[[], tuple[int, dict[str, Any]]]
+    client: Any
+    call: Callable[[Callable[[], Any]], Any]
+
+    def status(self) -> int:
+        return self.probe()[0]
+
+
+@dataclass
+class Site:
+    """A server whose user "shop" may use the namespace ``shop/``, and a way to start workers."""
+
+    framework: str
+    server: FaultyServer
+    root: coord.Client
+    stack: ExitStack
+    monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture
+
+    def start(
+        self, service: str | None = "orders", address: str = ADDRESS, check: Any = None, **settings: Any
+    ) -> Worker:
+        """Start a worker. Its first probe waits until it is ready, unless `be_impatient` was called."""
+        coord.configure(self.server.url, **{"user": "shop", "password": "secret", "namespace": "shop/", **settings})
+        if self.framework == "flask":
+            return self._start_flask(service, address, check)
+        return self._start_fastapi(service, address, check)
+
+    def _start_fastapi(self, service: str | None, address: str, check: Any) -> Worker:
+        coordinator = fastapi.Coord(service, address=address, drain=0, check=check)
+        app = FastAPI(lifespan=coordinator.lifespan)
+        app.add_route("/ready", coordinator.ready)
+        browser = self.stack.enter_context(TestClient(app))
+        assert browser.portal is not None
+
+        def probe() -> tuple[int, dict[str, Any]]:
+            response = browser.get("/ready")
+            return response.status_code, response.json()
+
+        return Worker(probe=probe, client=browser.portal.call(coordinator.client), call=browser.portal.call)
+
+    def _start_flask(self, service: str | None, address: str, check: Any) -> Worker:
+        app = Flask("shop")
+        app.add_url_rule("/ready", view_func=flask.Coord(app).ready)
+        if service:
+            self.stack.enter_context(coord.serving(service, address, drain=0, check=check))
+
+        def probe() -> tuple[int, dict[str, Any]]:
+            response = app.test_client().get("/ready")
+            return response.status_code, response.get_json()
+
+        return Worker(probe=probe, client=coord.default_client(), call=lambda function: function())
+
+    def be_impatient(self) -> None:
+        self.monkeypatch.setattr(_readiness, "WAIT_SECONDS", 0.01)
+
+    def assert_refused(self, worker: Worker) -> None:
+        """Check that the worker is not ready, before and after it has logged the refusal."""
+        assert worker.status() == 503
+        until(lambda: "is not ready" in self.caplog.text, "the refusal is logged")
+        assert worker.status() == 503
+
+    def allow(self, prefix: str, access: Access = Access.READWRITE) -> None:
+        """Replace the user's permission for the namespace."""
+        self.root.auth.grant("shop", prefix, prefix=True, access=access)
+        if prefix != "shop/":
+            self.root.auth.revoke("shop", "shop/", prefix=True)
+
+    def registered(self) -> Any:
+        return self.root.range("shop/coord/services/", prefix=True).items
+
+
+@pytest.fixture(params=["fastapi", "flask"])
+def site(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> Iterator[Site]:
+    monkeypatch.setattr(_readiness, "WAIT_SECONDS", PATIENCE)
+    with ExitStack() as stack:
+        stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        stack.enter_context(socket.create_server(("127.0.0.1", 0)))  # `serving` waits for a listening socket
+        server = stack.enter_context(FaultyServer(bcrypt_cost=4))
+
+        auth = server.direct.auth
+        for name in ("root", "shop"):
+            auth.add_user(name, "secret")
+            auth.add_role(name)
+            auth.grant_role(name, name)
+        auth.grant("shop", "shop/", prefix=True)
+        auth.enable()
+
+        root = stack.enter_context(coord.connect(server.url, user="root", password="secret", timeout=PATIENCE))
+        stack.callback(lambda: coord.default_client().close())
+        yield Site(request.param, server, root, stack, monkeypatch, caplog)
+
+
+def the_first_probe(site: Site) -> None:
+    assert site.start().probe() == (200, {"ready": True, "coord": "connected", "failures": 0})
+    assert site.registered() or site.framework == "flask"
+
+
+def several_workers(site: Site) -> None:
+    assert [site.start().status() for _ in range(2)] == [200, 200]
+    assert len(until(site.registered, "it is registered")) == 1
+
+
+def a_test_client_that_never_listens(site: Site) -> None:
+    assert site.start(address=":1").status() == 200
+    assert not site.registered()
+
+
+def a_drained_instance(site: Site) -> None:
+    with coord.connect(site.server.url, user="root", password="secret", namespace="shop/") as client:
+        client.drains("orders").add(ADDRESS, reason="maintenance")
+    assert site.start().status() == 200
+
+
+def a_failing_health_check(site: Site) -> None:
+    assert site.start(check=lambda: False).status() == 200
+    (key,) = until(site.registered, "it is registered")
+    assert "unhealthy" in key.text
+
+
+def a_wrong_password_that_becomes_right(site: Site) -> None:
+    site.be_impatient()
+    worker = site.start(service=None, password="new")
+    site.assert_refused(worker)
+
+    site.root.auth.change_password("shop", "new")
+    until(lambda: worker.status() == 200, "a retry succeeds")
+
+
+def a_wrong_password(site: Site) -> None:
+    site.be_impatient()
+    site.assert_refused(site.start(password="wrong"))
+
+
+def a_forbidden_namespace(site: Site) -> None:
+    site.be_impatient()
+    site.assert_refused(site.start(address=":1", namespace="other/"))
+
+
+def a_user_with_few_keys_and_no_service(site: Site) -> None:
+    site.allow("shop/reports/")
+    assert site.start(service=None).status() == 200
+
+
+def a_refused_first_registration(site: Site) -> None:
+    site.allow("shop/", Access.READ)
+    worker = site.start()
+    if site.framework == "flask":  # which does not wait for the registration
+        until(lambda: worker.status() == 503, "it is refused")
+    assert worker.probe() == REFUSED
+
+
+def a_registration_that_is_refused_later(site: Site) -> None:
+    worker = site.start()
+    (key,) = until(site.registered, "it is registered")
+    assert worker.status() == 200
+
+    site.allow("shop/", Access.READ)
+    site.root.delete(key.key)
+    until(lambda: worker.client._backend.keeper.check_keys() or worker.probe() == REFUSED, "it is refused")
+
+
+def the_server_is_down_at_the_start(site: Site) -> None:
+    site.be_impatient()
+    with site.server.partition():
+        worker = site.start()
+        assert worker.status() == 503
+    until(lambda: worker.status() == 200, "it is ready")
+
+
+def the_server_goes_down_later(site: Site) -> None:
+    site.monkeypatch.setattr(health, "SUSPENDED_SECONDS", 0)
+    worker = site.start()
+    assert worker.status() == 200
+
+    def notices_the_outage() -> bool:
+        with suppress(CallTimeout, coord.Unavailable):
+            worker.call(lambda: worker.client.get("key", timeout=0.3))
+        return not worker.client.health.ok
+
+    with site.server.partition():
+        until(notices_the_outage, "the client notices the outage")
+        status, body = worker.probe()
+    assert (status, body["ready"], body["failures"]) == (200, True, 0)
+    assert body["coord"] in ("suspended", "lost")
+
+
+def a_failed_worker(site: Site) -> None:
+    site.allow("shop/coord/services/")
+    worker = site.start()
+    handle = coord.queue("forbidden").consume(print).start()  # in FastAPI, on the client for blocking code
+    until(lambda: not handle.running, "the worker fails")
+    assert worker.probe() == (200, {"ready": True, "coord": "connected", "failures": 1})
+
+    handle.stop()
+    assert worker.probe()[1]["failures"] == 0
+
+
+def a_dead_keeper(site: Site) -> None:
+    worker = site.start(service=None)
+    worker.call(worker.client.session)
+    assert worker.status() == 200
+
+    worker.client._backend._keeper._call_in_thread(lambda: 1 / 0)
+    assert worker.client._backend._keeper.join(PATIENCE)
+    assert worker.probe() == (503, {"ready": False, "coord": "lost", "failures": 1})
+
+
+def leaving(site: Site) -> None:
+    worker = site.start()
+    assert worker.status() == 200
+
+    serving: Any = open_servings.all()[-1]
+    serving._leave()  # as SIGTERM does
+    assert worker.probe() == (503, {"ready": False, "coord": "connected", "failures": 0})
+
+
+@pytest.mark.parametrize(
+    "situation",
+    [
+        the_first_probe,
+        several_workers,
+        a_test_client_that_never_listens,
+        a_drained_instance,
+        a_failing_health_check,
+        a_wrong_password_that_becomes_right,
+        a_wrong_password,
+        a_forbidden_namespace,
+        a_user_with_few_keys_and_no_service,
+        a_refused_first_registration,
+        a_registration_that_is_refused_later,
+        the_server_is_down_at_the_start,
+        the_server_goes_down_later,
+        a_failed_worker,
+        pytest.param(
+            a_dead_keeper, marks=pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+        ),
+        leaving,
+    ],
+)
+def test_ready(site: Site, situation: Callable[[Site], None]) -> None:
+    situation(site)
