@@ -24,7 +24,7 @@ class Cancellations:
     """The cancellations of one queue. The taking thread calls `follow`, and the settling thread `read` and `close`.
 
     Args:
-        backend: Keeps working through the grace period.
+        backend: Creates the watch, which keeps working through the grace period.
         queue: The name of the queue.
         changed: Called when `unread` becomes true.
 

@@ -57,7 +57,7 @@ SAMPLED: dict[str, tuple[Build, int, int, int]] = {
     "partitioner": (partitioner.build, 500, 1000, 25),
     "progress": (progress.build, 500, 500, 0),
     "queue": (queue.build, 300, 750, 0),
-    "queue_outcomes": (queue_outcomes.build, 200, 300, 0),
+    "queue_outcomes": (queue_outcomes.build, 100, 600, 0),
     "rate_limit": (rate_limit.build, 300, 1500, 100),
     "registry": (registry.build, 500, 1300, 0),
     "rlock": (rlock.build, 500, 750, 25),

@@ -132,6 +132,13 @@ def test_a_job_that_is_cancelled_while_it_waits_for_a_slot_never_starts(
 
         watch._inbox.listen(after_post)
 
+    def slow_on_closed(dispatcher: dispatch.Dispatcher, attempt: Any) -> None:
+        on_closed(dispatcher, attempt)
+        if attempt.job.id == first:  # the next handler is faster than the settling thread
+            until(lambda: len(started) == 2, "another job has started")
+
+    on_closed = dispatch.Dispatcher._on_closed
+    monkeypatch.setattr(dispatch.Dispatcher, "_on_closed", slow_on_closed)
     monkeypatch.setattr(dispatch, "settle", slow_settle)
     monkeypatch.setattr(Watching, "listen", listen)
     mail.consume(lambda job: started.append(job.id)).start()
@@ -146,7 +153,7 @@ def test_a_job_that_is_cancelled_while_it_waits_for_a_slot_never_starts(
 
 def test_a_cancellation_after_a_nack_leaves_the_handler_alone(client: coord.Client, hanging: Hanging) -> None:
     mail = client.queue("mail", ttl=TTL)
-    rejected, witness = mail.put_many(range(2))
+    rejected, witness, replacement, surplus = mail.put_many(range(4))
     mail.consume(hanging, concurrency=2).start()
     job = hanging.running(rejected)
     job.nack(delay="1h")
@@ -156,6 +163,12 @@ def test_a_cancellation_after_a_nack_leaves_the_handler_alone(client: coord.Clie
     mail.cancel(witness)
     assert later.lost.wait(PATIENCE)
     assert not job.lost.is_set()
+
+    # Only the witness has given up its slot.
+    hanging.running(replacement)
+    with pytest.raises(coord.WaitTimeout):
+        mail.wait(surplus, timeout=0.3)
+    assert surplus not in hanging.jobs
 
 
 def test_a_cancellation_ends_the_grace_period(client: coord.Client, hanging: Hanging) -> None:

@@ -20,9 +20,9 @@ MUTANTS = Mutants()
 
 def racing(seed: int) -> OutcomeScenario:
     """Build a run in which acknowledgements and cancellations coincide, and lose their responses."""
-    shape = Shape(producers=(1,), consumers=(1,), work=1.0)
+    shape = Shape(producers=(3,), consumers=(1,), work=0.5)
     scenario = OutcomeScenario(RandomChoices(seed), shape, faults=BROKEN_CONNECTIONS, budget=8)
-    scenario.world.spread_faults(steps=10)
+    scenario.world.spread_faults(steps=20)
     return scenario
 
 
