@@ -115,6 +115,19 @@ def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_a
     assert all(item.value == b"y" for item in sandbox.server.range(Get(KEYS.start, KEYS.end)).items)
 
 
+@pytest.mark.parametrize("applied", [False, True])
+def test_a_new_object_publishes_once_on_a_trimmed_topic(sandbox: Sandbox, client: Any, applied: bool) -> None:
+    others = Topic(sandbox.client(), "t", keep=1)
+    for _ in range(5):
+        others.publish("y")
+
+    lose_responses(client, applied)
+    revision = Topic(client, "t").publish("x")
+
+    messages = sandbox.server.range(Get(KEYS.start, KEYS.end)).items
+    assert [item.create_revision for item in messages if item.value == b"x"] == [revision]
+
+
 def test_publish_sends_one_more_request_after_others_have_trimmed(sandbox: Sandbox, client: Any) -> None:
     topic = Topic(client, "t", keep=None)
     topic.publish("x")

@@ -7,7 +7,7 @@ from tests.simulation.recipes.scenarios.topic import build
 
 def test_the_schedules_reach_gaps() -> None:
     gaps = 0
-    for seed in range(300):
+    for seed in range(500):
         scenario = build(seed)
         scenario.run()
         gaps += scenario.gaps
