@@ -1,16 +1,17 @@
 """The types that a configuration's file suggests for stored text, if there is no model.
 
-A hint decides only what the text leaves open, such as whether ``1.10`` is a number. It never makes a value invalid.
+A hint decides only what the text leaves open, such as whether ``1.10`` is a number. It never makes stored text invalid.
 """
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping
 from datetime import date, time
 from typing import Any
 
-from coord.errors import ConfigInvalid
+from coord.errors import ConfigInvalid, UsageError
 from coord.recipes.config.schema import UNTYPED, Record, conform, find_field, is_path_segment, json_or_text, schema_like
 
 Hints = Mapping[str, Any]
@@ -33,6 +34,24 @@ def hinted_values(texts: Mapping[str, str], hints: Hints) -> dict[str, Any]:
     """Return the values that the hints decide, by path."""
     values = {path: _read_like(hints[path], text) for path, text in texts.items() if path in hints}
     return {path: value for path, value in values.items() if value is not None}
+
+
+def protect_from_hint(value: Any, text: str, path: str, hints: Hints) -> str:
+    """Return the text to store for `value`: its usual `text`, or a quoted string if the hint would convert that.
+
+    Raises:
+        UsageError: If the hint would convert a value that is not a string.
+    """
+    read_back = hinted_values({path: text}, hints).get(path, value)
+    if read_back == value:
+        return text
+    if isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False)
+
+    raise UsageError(
+        f"{path}: this {type(value).__name__} would be read back as a different value, because the file gives the field"
+        f" the type {type(hints[path]).__name__}; assign that type, or declare the field's types in a model"
+    )
 
 
 def _read_like(hint: Any, text: str) -> Any:

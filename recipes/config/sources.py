@@ -73,7 +73,7 @@ class Layers:
     schema: Record
     _below: tuple[Layer, ...]
     _on_unknown: OnUnknownField
-    _hints: Hints = field(default_factory=dict)
+    hints: Hints = field(default_factory=dict)
 
     def build(self, texts: Mapping[str, str]) -> BuiltConfig:
         """Build the model instance from the stored values on top of the layers.
@@ -92,8 +92,6 @@ class Layers:
             UsageError: If a requested value would not be read back unchanged.
         """
         values, _ = self._merge(texts)
-        hinted = hinted_values(texts, self._hints)  # a hint may convert a value, but never refuses one
-        requested = {path: value for path, value in requested.items() if path not in hinted}
 
         # A model with its own sources, such as settings, would hide an invalid value that this process overrides.
         unmasked = getattr(self.model, "__coord_stored_first__", None)
@@ -104,7 +102,7 @@ class Layers:
     def _merge(self, texts: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the value and the source of each field, by path."""
         decoded = decode_fields(texts, self.schema, self._on_unknown)
-        stored = Layer(STORED_ORIGIN, decoded | hinted_values(texts, self._hints))
+        stored = Layer(STORED_ORIGIN, decoded | hinted_values(texts, self.hints))
 
         # Only the stacked values show which maps and nested models are partly set, and need their defaults below.
         values, origins = _stack((*self._below, stored), self.schema)
@@ -275,7 +273,7 @@ def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
 def load_file(path: Path) -> Mapping[Any, Any]:
     """Parse a TOML, JSON or YAML file. See `read_file` for the errors."""
     try:
-        document = _parse_file(path, path.read_text(encoding="utf-8"))
+        document = _parse_file(path, path.read_bytes())
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from error
     except UsageError:
@@ -289,16 +287,17 @@ def load_file(path: Path) -> Mapping[Any, Any]:
     return document
 
 
-def _parse_file(path: Path, text: str) -> Any:
+def _parse_file(path: Path, content: bytes) -> Any:
+    # Windows programs write a byte order mark. The parsers of JSON and YAML recognize it if they get bytes.
     match path.suffix.lower():
         case ".toml":
-            return tomllib.loads(text)
+            return tomllib.loads(content.decode("utf-8-sig"))
         case ".json":
-            return json.loads(text)
+            return json.loads(content)
         case ".yaml" | ".yml":
             import yaml
 
-            return yaml.safe_load(text) or {}
+            return yaml.safe_load(content) or {}
     raise UsageError(f"{path}: the file name must end in .toml, .json, .yaml or .yml")
 
 

@@ -22,6 +22,7 @@ from coord._core.model import Default, KeyValue, TxnResult
 from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, RequestTooLarge, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.retry import Retrier
+from coord.recipes.config.hints import Hints, protect_from_hint
 from coord.recipes.config.history import ChangeMetadata, encode_entry, is_written_by, parse_entry
 from coord.recipes.config.keys import KeyRanges, changed_fields
 from coord.recipes.config.schema import (
@@ -67,7 +68,9 @@ def requested_values(changes: Any, current: Any, schema: Record) -> dict[str, An
     return {path: value for path, value in values.items() if path not in before or before[path] != value}
 
 
-def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: Record) -> dict[str, str]:
+def apply_changes(
+    texts: Mapping[str, str], changes: Mapping[str, Any], schema: Record, hints: Hints | None = None
+) -> dict[str, str]:
     """Apply changes by path to the raw values. DEFAULT removes a field, exposing the layer below it.
 
     Raises:
@@ -82,7 +85,8 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
         clear_path(after, path)
         if not isinstance(value, Default):
             _check_writable(path, schema)
-            after[path] = encode(value, leaf_at(schema, path), path)
+            text = encode(value, leaf_at(schema, path), path)
+            after[path] = protect_from_hint(value, text, path, hints or {})
     return after
 
 

@@ -65,7 +65,7 @@ def from_file(path: str, warn: Callable[[str], None] = lambda message: None) -> 
 def _read_settings(path: str) -> dict[Any, Any]:
     """Return the top-level map of the file; empty for an empty file."""
     try:
-        with open(path, encoding="utf-8") as file:
+        with open(path, "rb") as file:  # PyYAML takes the encoding from a byte order mark
             content = yaml.safe_load(file)
     except Exception as error:  # PyYAML raises many exception types, such as KeyError for "!!bool x"
         raise ConfigError(f"cannot read --config-file {path}: {error}") from error

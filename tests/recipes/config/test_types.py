@@ -65,9 +65,46 @@ def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None
     for name, values in readings.items():
         for text, value in values.items():
             assert repr(config.update_stored({name: text}).new[name]) == repr(value)
-    changed = config.update({"db/pin": 1234, "workers": "many", "debug": {"sql": True}}).new
+    changed = config.update({"db/pin": "1234", "workers": "many", "debug": {"sql": True}}).new
     assert (changed["db"], changed["workers"], changed["debug"]) == ({"pin": "1234"}, "many", {"sql": True})
     assert config.update({"version": False}).new["version"] is False
+
+
+def test_an_update_is_read_back_equal_or_refused(client: coord.Client, file: Path) -> None:
+    config = client.config("/app/", file=file)
+    day = date(2021, 2, 3)
+    values = ["0042", "+15550100", "1.10", "no", "null", '"8"', "2021-02-03", 8, 0.01, True, None, day]
+
+    refused = []
+    for name in ("debug", "version", "workers", "since"):
+        for value in values:
+            try:
+                assert config.update({name: value}).new[name] == value
+            except UsageError:
+                refused.append((name, value))
+
+    assert refused == [("debug", day), ("version", 8), ("version", 0.01), ("version", day), ("workers", day)]
+    with pytest.raises(UsageError, match=r"db/pin: .* the file gives the field the type str"):
+        config.update(lambda _: {"db/pin": 1234})
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "encoding"),
+    [
+        ("app.toml", 'city = "Köln"', "utf-8"),
+        ("app.json", '{"city": "Köln"}', "utf-8"),
+        ("app.json", '{"city": "Köln"}', "utf-16-le"),
+        ("app.yaml", "city: Köln", "utf-8"),
+        ("app.yaml", "city: Köln", "utf-16-le"),
+    ],
+)
+def test_a_file_may_have_a_byte_order_mark(
+    client: coord.Client, tmp_path: Path, name: str, text: str, encoding: str
+) -> None:
+    file = tmp_path / name
+    file.write_bytes(f"\ufeff{text}\r\n".encode(encoding))
+    with client.config("/app/", file=file) as config:
+        assert config.current == {"city": "Köln"}
 
 
 def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -256,6 +256,13 @@ def test_a_file_uses_the_names_of_the_flags(tmp_path: Path) -> None:
     assert made.watch_progress_interval_s == 1
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "etcd.yml"
+    path.write_text("name: x", encoding)
+    assert from_file(str(path)) == {"name": "x"}
+
+
 def test_a_file_may_be_json(tmp_path: Path) -> None:
     assert read(tmp_path, '{"name": "x", "quota-backend-bytes": 7}') == {"name": "x", "quota-backend-bytes": "7"}
 
