@@ -70,7 +70,8 @@ def parse(url: str) -> Target:
     endpoints: list[Endpoint] = []
     users: set[tuple[str, str | None]] = set()
     scheme = ""
-    for piece in (part.strip() for part in url.split(",")):
+    pieces = url.rstrip().removesuffix(",").split(",")  # templates often leave a comma at the end
+    for piece in map(str.strip, pieces):
         if not piece:
             raise UsageError(f"empty endpoint in {_safe(url)!r}")
 

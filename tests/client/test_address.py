@@ -23,6 +23,7 @@ def plain(*addresses: str) -> tuple[Endpoint, ...]:
         ("HTTP://a:1", plain("a:1")),
         ("https://a", (Endpoint("a:2379", True),)),
         ("etcd://a:1,b:2", plain("a:1", "b:2")),
+        ("http://a:1,http://b:2, ", plain("a:1", "b:2")),
         ("etcd://a,b , c", plain("a:2379", "b:2379", "c:2379")),
         ("etcds://a,b:1", (Endpoint("a:2379", True), Endpoint("b:1", True))),
         ("https://a,b", (Endpoint("a:2379", True), Endpoint("b:2379", True))),
@@ -65,7 +66,7 @@ def test_user(url: str, user: str, password: str | None) -> None:
         "",
         " ",
         ",",
-        "a,",
+        "a,,b",
         "http://",
         "http://:1",
         "://a",
@@ -94,5 +95,5 @@ def test_invalid_urls(url: str) -> None:
 def test_no_password_in_messages_and_reprs() -> None:
     assert "secret" not in repr(parse("http://me:secret@a"))
     with pytest.raises(UsageError) as caught:
-        parse("http://me:secret@a,")
+        parse("http://me:secret@a,,")
     assert "secret" not in str(caught.value)

@@ -12,6 +12,7 @@ from coord.server.config.errors import ConfigError
 from coord.server.config.flag_table import EXPERIMENTAL, FLAGS, GATES, Flag, Kind, Support
 from coord.server.config.security import Security, TlsLimits
 from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import split_list
 
 Value = str | bool | int | float | tuple[str, ...]
 
@@ -41,7 +42,7 @@ def read_value(flag: Flag, text: str) -> Value:
         case Kind.TEXT:
             return text
         case Kind.LIST:
-            return tuple(part.strip() for part in text.split(",") if part.strip())
+            return split_list(text)
         case Kind.BOOL:
             if text in TRUE:
                 return True

@@ -17,7 +17,7 @@ from coord.server.config.durations import parse_duration
 from coord.server.config.errors import ConfigError
 from coord.server.config.ownership import explain_error
 from coord.server.config.security import Security, TlsLimits
-from coord.server.config.urls import check_bindable, parse_config_url, parse_members, parse_url
+from coord.server.config.urls import check_bindable, parse_config_url, parse_members, parse_url, split_list
 
 DEFAULT_NAME = "default"
 DEFAULT_CLIENT_URL = "http://localhost:2379"
@@ -228,7 +228,7 @@ class ServerConfig:
         """True if `join` is set or `initial_cluster` has several names. The list is not validated after founding."""
         if self.join:
             return True
-        names = {part.partition("=")[0] for part in self.initial_cluster.split(",")}
+        names = {part.partition("=")[0] for part in split_list(self.initial_cluster)}
         return len(names) > 1
 
     @property

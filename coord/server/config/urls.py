@@ -13,6 +13,11 @@ _SOCKET_PATH_BYTES_MAX = 100
 """The kernel allows 108 bytes for the path of a Unix socket, and gRPC uses some of them."""
 
 
+def split_list(text: str) -> tuple[str, ...]:
+    """Split a list at its commas. Empty parts are skipped, because templates often leave a comma at the end."""
+    return tuple(part.strip() for part in text.split(",") if part.strip())
+
+
 def parse_members(text: str) -> dict[str, tuple[str, ...]]:
     """Parse ``name=url,…`` into peer URLs by member name.
 
@@ -20,7 +25,7 @@ def parse_members(text: str) -> dict[str, tuple[str, ...]]:
         ConfigError: If a URL is missing or invalid.
     """
     members: dict[str, list[str]] = {}
-    for part in text.split(","):
+    for part in split_list(text):
         name, _, url = part.partition("=")
         if not url:
             raise ConfigError(f"empty URL given for {name.strip()!r}")

@@ -58,6 +58,13 @@ def test_a_long_socket_path_is_refused() -> None:
     assert "longer than 100 bytes" in refusal(listen_client_urls=("unix:///" + "x" * 101,))
 
 
+def test_the_initial_cluster_may_end_with_a_comma() -> None:
+    config = ServerConfig(name="n1", initial_cluster="n1=http://localhost:2380,")
+    config.validate()
+    assert config.members() == {"n1": ("http://localhost:2380",)}
+    assert not config.names_other_members
+
+
 def test_this_member_must_be_in_the_initial_cluster() -> None:
     assert refusal(name="n1", initial_cluster="n2=http://localhost:2380") == (
         'couldn\'t find local name "n1" in the initial cluster configuration'
