@@ -2,13 +2,18 @@
 
 A function may swallow a cancellation, or replace it by an error during its cleanup. `Task.cancelling` reveals that, but
 only in a task that runs no user code: before Python 3.13, a `TaskGroup` whose child fails leaves the count raised.
+
+This module also stops AnyIO from cancelling a task again while it waits for a cleanup, since AnyIO's cancellations
+reach a subtask through the tasks that wait for it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from coord._core.callables import async_call, call
@@ -17,6 +22,7 @@ from coord._core.logs import SafeLogger
 logger = SafeLogger("coord.background")
 
 _parents: Final[dict[asyncio.Task[Any], asyncio.Task[Any]]] = {}
+_anyio_scopes: Final[dict[asyncio.Task[Any], Any]] = {}  # the cancel scope in which a task currently waits
 
 
 def calling_task() -> asyncio.Task[Any] | None:
@@ -29,10 +35,15 @@ def calling_task() -> asyncio.Task[Any] | None:
 
 def is_calling(task: asyncio.Task[Any]) -> bool:
     """Return whether `task` is the current task, or waits for it as a subtask."""
-    current = asyncio.current_task()
-    while current is not None and current is not task:
-        current = _parents.get(current)
-    return current is task
+    return task in _callers()
+
+
+def _callers() -> Iterator[asyncio.Task[Any]]:
+    """Yield the current task, and then the tasks that wait for it as a subtask."""
+    task = asyncio.current_task()
+    while task is not None:
+        yield task
+        task = _parents.get(task)
 
 
 def ended_itself(error: BaseException) -> bool:
@@ -73,7 +84,8 @@ async def async_call_in_subtask(function: Callable[..., Any], /, *args: Any, **k
     subtask = asyncio.create_task(outcome(), name=parent.get_name())
     _parents[subtask] = parent
     try:
-        result, error = await subtask
+        with _anyio_scope():
+            result, error = await subtask
     finally:
         del _parents[subtask]
 
@@ -87,3 +99,38 @@ async def async_call_in_subtask(function: Callable[..., Any], /, *args: Any, **k
     if error is not None:
         raise error
     return result
+
+
+@contextmanager
+def shielded_from_anyio() -> Iterator[None]:
+    """Defer AnyIO's cancellations of the current task, and of the tasks that wait for it as a subtask.
+
+    A cancelled scope cancels its tasks again in every iteration of the event loop, so a wait that resists would spin.
+    """
+    with _anyio_scope():
+        scopes = [_anyio_scopes[task] for task in _callers() if task in _anyio_scopes]
+        for scope in scopes:
+            scope.shield = True
+        try:
+            yield
+        finally:
+            for scope in scopes:
+                scope.shield = False
+
+
+@contextmanager
+def _anyio_scope() -> Iterator[None]:
+    """Run the block in a cancel scope that `shielded_from_anyio` can find, if the current task has used AnyIO."""
+    # AnyIO is optional, and its public functions may import modules, which can fail in the middle of a cleanup.
+    backend: Any = sys.modules.get("anyio._backends._asyncio")
+    task = asyncio.current_task()
+    if task is None or task not in getattr(backend, "_task_states", ()):
+        yield
+        return
+
+    with backend.CancelScope() as scope:
+        _anyio_scopes[task] = scope
+        try:
+            yield
+        finally:
+            del _anyio_scopes[task]
