@@ -25,6 +25,7 @@ class ExitStage(enum.IntEnum):
 
 _handlers: Final[dict[Callable[[], object], ExitStage]] = {}
 _hooked_worker = -1  # fork generation of the multiprocessing worker in which the finalizer is registered
+_celery_child_exits = False
 
 
 def at_exit(stage: ExitStage, handler: Callable[[], object]) -> None:
@@ -49,13 +50,16 @@ def shutdown() -> None:
 def is_exiting() -> bool:
     """Return whether the interpreter or this multiprocessing worker is running its exit handlers."""
     util = sys.modules.get("multiprocessing.util")  # slow to import, and only relevant if it is already in use
-    if not threading.main_thread().is_alive():
+    if _celery_child_exits or not threading.main_thread().is_alive():
         return True
     return util is not None and util.is_exiting()
 
 
-def hook_worker_exit() -> None:
-    """Make sure that `shutdown` also runs in a multiprocessing worker, which skips `atexit` handlers."""
+def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
+    """Make sure that `shutdown` also runs in a worker of multiprocessing or Celery, which skips `atexit` handlers.
+
+    A Celery child that exits while other threads are running calls only `withdraw_declarations`.
+    """
     global _hooked_worker
     util = sys.modules.get("multiprocessing.util")
     if util is None or _hooked_worker == fork.generation():
@@ -64,9 +68,28 @@ def hook_worker_exit() -> None:
     # billiard, Celery's fork of multiprocessing, runs the same finalizers.
     modules = [sys.modules[name] for name in ("multiprocessing.process", "billiard.process") if name in sys.modules]
     is_worker = any(module.current_process()._parent_pid is not None for module in modules)
-    if is_worker:
-        _hooked_worker = fork.generation()
-        util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
+    if not is_worker:
+        return
+
+    _hooked_worker = fork.generation()
+    util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
+
+    # The children of Celery's pool skip even the finalizers: they send this signal, and then call `os._exit`.
+    if signals := sys.modules.get("celery.signals"):
+        signals.worker_process_shutdown.connect(lambda **_: _shutdown_celery_child(withdraw_declarations), weak=False)
+
+
+def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
+    """Run `shutdown`, unless that could take a lock from a thread of the application. Its lease then has to expire."""
+    global _celery_child_exits
+    _celery_child_exits = True
+
+    # Celery joins no threads, and they run for up to a second longer. So daemon threads count too.
+    others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
+    if all(thread.name.startswith("coord-") for thread in others):
+        shutdown()
+    else:
+        withdraw_declarations()
 
 
 def _shutdown_worker() -> None:

@@ -6,7 +6,8 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
 SHOP = """
-import os, signal, time
+import os, signal, threading, time
 from datetime import datetime, timedelta, timezone
 
 from celery import Celery, signals
@@ -90,7 +91,28 @@ def export(token):
     else:
         print(f"adopted the lock with fence {{held.fence}}.", flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+opened = []
+
+
+@app.task
+def keep(name, in_thread):
+    opened.append(coord.config(f"/{{name}}/", defaults={{"level": 0}}).open())
+    opened.append(coord.register(name, "127.0.0.1:1", ttl=300).open())
+    coord.lock(name, ttl=300).acquire()
+    while not opened[0].status().processes:
+        time.sleep(0.05)
+    if in_thread:
+        threading.Thread(target=time.sleep, args=[300], daemon=True).start()
+    print(f"{{name}} is kept by {{os.getpid()}}.", flush=True)
 """
+
+
+def kill_group(pid: int) -> None:
+    """Kill a worker with its children. One that is just starting would outlive it, and keep its output open."""
+    with suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
 
 
 class Shop:
@@ -108,13 +130,16 @@ class Shop:
 
     def start(self, *words: str, **environment: str) -> Actor:
         command = (sys.executable, "-m", "celery", "--workdir", str(self.folder), "-A", "shop", *words, "-l", "info")
-        return self._stack.enter_context(Actor(*command, environment=environment))
+        actor = self._stack.enter_context(Actor(*command, environment=environment))
+        self._stack.callback(kill_group, actor.pid)
+        return actor
 
     def beat(self, **environment: str) -> Actor:
         return self.start("beat", "-S", "coord", "--pidfile=", **environment)
 
-    def worker(self) -> Actor:
-        worker = self.start("worker", "-c", "2", "--without-gossip", "--without-mingle", "--without-heartbeat")
+    def worker(self, *options: str) -> Actor:
+        quiet = "--without-gossip", "--without-mingle", "--without-heartbeat"
+        worker = self.start("worker", "-c", "2", *quiet, *options)
         worker.wait_for("ready.")
         return worker
 
@@ -223,3 +248,21 @@ def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
     assert (second.end(), worker.end()) == (0, 0), worker.text
     assert not second.said(SENDS)
     until(lambda: not client.lease.list(), "no lease is left")
+
+
+def has_exited(pid: str) -> bool:
+    return not Path(f"/proc/{pid}").exists()
+
+
+def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -> None:
+    """Its locks remain if another thread, which might be using them, is still running."""
+    worker = shop.worker("--max-tasks-per-child=1")
+    for name, in_thread in (("alone", False), ("threaded", True)):
+        shop.send("keep", name, in_thread)
+        worker.wait_for(f"{name} is kept by ")
+        pid = worker.text.partition(f"{name} is kept by ")[2].partition(".")[0]
+        until(partial(has_exited, pid), "the child has exited")
+
+        assert not client.config(f"/{name}/").status().processes
+        assert not client.instances(name)
+        assert client.lock(name).locked() == in_thread
