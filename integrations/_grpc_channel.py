@@ -109,7 +109,10 @@ class _ServiceChannel:
             return ChannelConnectivity.TRANSIENT_FAILURE
 
         # A blocking channel has no public getter, and its `subscribe` starts a thread that keeps it open.
-        return _STATES[channel._channel.check_connectivity_state(try_to_connect)]
+        # Tracing libraries, such as OpenTelemetry and Sentry, wrap the channel in further ones.
+        while not hasattr(channel, "check_connectivity_state"):
+            channel = channel._channel
+        return _STATES[channel.check_connectivity_state(try_to_connect)]
 
     def _ready(self) -> bool:
         return self.get_state(try_to_connect=True) is ChannelConnectivity.READY

@@ -282,8 +282,12 @@ def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
     """Return the path parameters as the endpoint sees them. FastAPI only converts them after running dependencies."""
     parameters = dict(connection.path_params)
 
+    # Since FastAPI 0.137, an included route knows neither the prefix nor the dependencies of `include_router`.
+    included = connection.scope.get("fastapi", {}).get("effective_route_context")
+    endpoint = getattr(included, "dependant", None) or connection.scope["route"].dependant
+
     # Visit the endpoint and all its dependencies: the list grows during the loop.
-    dependants: list[Any] = [connection.scope["route"].dependant]
+    dependants: list[Any] = [endpoint]
     for dependant in dependants:
         dependants += dependant.dependencies
         for field in dependant.path_params:

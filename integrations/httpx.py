@@ -20,7 +20,10 @@ def transport(**options: Any) -> Any:
 
 
 def async_transport(**options: Any) -> Any:
-    """A transport for ``mounts=`` of an `AsyncClient` of httpx or httpx2, with the options of `AsyncHTTPTransport`."""
+    """A transport for ``mounts=`` of an `AsyncClient` of httpx or httpx2, with the options of `AsyncHTTPTransport`.
+
+    It belongs to the event loop that first uses it.
+    """
     return _AsyncTransport(options)
 
 
@@ -104,9 +107,10 @@ def _library_of(request: Any) -> Any:
 
 def _redirected(request: Any, attempts: Attempts) -> Any:
     """Copy the request for an instance's address. Its Host header and certificate still name the service."""
-    url = request.url.copy_with(netloc=attempts.address.encode())
-    extensions = {**request.extensions, "sni_hostname": request.url.host}
     httpx = _library_of(request)
+    instance = httpx.URL(f"//{attempts.address}")
+    url = request.url.copy_with(host=instance.host, port=instance.port)  # `netloc=` would split an IPv6 address
+    extensions = {**request.extensions, "sni_hostname": request.url.host}
     return httpx.Request(request.method, url, headers=request.headers, stream=request.stream, extensions=extensions)
 
 

@@ -10,7 +10,7 @@ from typing import Annotated
 from uuid import UUID
 
 import pytest
-from fastapi import APIRouter, Depends, FastAPI
+from fastapi import APIRouter, Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
 from starlette.applications import Starlette
 
@@ -155,6 +155,35 @@ def test_different_spellings_of_a_parameter_take_the_same_lock():
     with TestClient(app) as browser:
         assert browser.get(f"/{tenant.hex.upper()}/07/01").json() == f"{tenant}/7/01"
         assert browser.get(f"/{tenant}/seven/1").status_code == 422
+
+
+def test_parameters_are_converted_wherever_they_are_declared():
+    bound, app = make()
+    outer = APIRouter()
+    inner = APIRouter()
+    lock = Depends(bound.lock("{tenant}/{shop}/{n}"))
+
+    def check_tenant(tenant: UUID) -> None:
+        pass
+
+    @inner.get("/{n}")
+    async def report(shop: int, n: float, guard: Annotated[coord.aio.Guard, lock]) -> str:
+        return guard.name
+
+    @inner.websocket("/{n}")
+    async def follow(socket: WebSocket, shop: int, n: float, guard: Annotated[coord.aio.Guard, lock]) -> None:
+        await socket.accept()
+        await socket.send_text(guard.name)
+
+    outer.include_router(inner, prefix="/{shop}")
+    app.include_router(outer, prefix="/{tenant}", dependencies=[Depends(check_tenant)])
+
+    tenant = UUID(int=0xABC)
+    path = f"/{tenant.hex.upper()}/07/1.50"
+    with TestClient(app) as browser:
+        assert browser.get(path).json() == f"{tenant}/7/1.5"
+        with browser.websocket_connect(path) as socket:
+            assert socket.receive_text() == f"{tenant}/7/1.5"
 
 
 def test_a_lock_can_only_refer_to_parameters_of_the_path():

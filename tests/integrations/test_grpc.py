@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +16,7 @@ import pytest
 
 import coord
 from coord.integrations.grpc import add_health, async_channel, channel
+from tests.integrations.ipv6 import has_ipv6
 from tests.support.authority import Authority
 from tests.support.waiting import in_thread, until
 
@@ -68,14 +68,6 @@ def status_of(call: Any, **options: Any) -> Any:
         return error.code()
 
 
-def has_ipv6() -> bool:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        return False
-    return True
-
-
 def test_every_kind_of_address_gets_calls_despite_a_proxy(
     coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +96,20 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
 
 
-def test_waiting_for_ready_follows_the_service(coord_client: coord.Client) -> None:
+class Tracer(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]  # gRPC has no types
+    def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
+        return continuation(client_call_details, request)
+
+
+@pytest.mark.parametrize("tracers", [0, 2])
+def test_waiting_for_ready_follows_the_service(
+    coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch, tracers: int
+) -> None:
+    """OpenTelemetry and Sentry each replace gRPC's function with one that wraps the channel."""
+    connect = grpc.insecure_channel
+    interceptors = [Tracer()] * tracers
+    monkeypatch.setattr(grpc, "insecure_channel", lambda *args: grpc.intercept_channel(connect(*args), *interceptors))
+
     coord_client.register("orders", NOT_LISTENING).open()
     with serving() as address, channel("orders") as orders:
         check = orders.unary_unary(CHECK)

@@ -26,6 +26,7 @@ from coord.integrations._retry import Services
 from coord.integrations.aiohttp import middleware
 from coord.integrations.httpx import async_transport, transport
 from coord.integrations.requests import Adapter
+from tests.integrations.ipv6 import has_ipv6
 from tests.support.authority import Authority
 from tests.support.waiting import in_thread, until
 
@@ -47,8 +48,10 @@ class Send(Protocol):
 class Shop(ThreadingHTTPServer):
     """Responds to requests, or reads them and closes the connection."""
 
+    host = "127.0.0.1"
+
     def __init__(self, *, answers: bool = True, tls: ssl.SSLContext | None = None) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+        super().__init__((self.host, 0), _Handler)
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.answers = answers
@@ -58,6 +61,11 @@ class Shop(ThreadingHTTPServer):
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.server_port}"
+
+
+class Ipv6Shop(Shop):
+    address_family = socket.AF_INET6
+    host = "::1"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -161,6 +169,17 @@ CLIENTS: dict[str, Any] = {
 def send(request: pytest.FixtureRequest, authority: Authority, coord_client: coord.Client) -> Iterator[Send]:
     with CLIENTS[request.param](authority.ca) as send:
         yield send
+
+
+@pytest.mark.skipif(not has_ipv6(), reason="needs IPv6")
+def test_an_instance_may_have_an_ipv6_address(coord_client: coord.Client, send: Send) -> None:
+    with Ipv6Shop() as shop:
+        try:
+            coord_client.register("orders", f"[::1]:{shop.server_port}").open()
+            assert send("GET") == "ok"
+        finally:
+            shop.shutdown()
+    assert shop.received == ["GET /7?all=yes orders.coord.internal apples"]
 
 
 def test_requests_arrive_as_they_were_sent(send: Send, coord_client: coord.Client, good: Shop) -> None:
