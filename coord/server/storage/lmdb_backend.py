@@ -269,7 +269,10 @@ class LmdbBackend:
                 os.fsync(file.fileno())
         except (lmdb.Error, OSError) as error:
             shutil.rmtree(copy, ignore_errors=True)
-            raise BackendFull(f"the database could not be copied: {error}") from error
+            # LMDB reports a write that only partly fits as "Input/output error".
+            raise BackendFull(
+                f"the database could not be copied, probably because the disk is full: {error}"
+            ) from error
 
     def adopt_copy(self) -> bool:
         """Replace the database with the copy. Return False if the old file is in use. Then call `finish_copy`.

@@ -26,6 +26,7 @@ from coord._wire.frames import frame
 from coord.errors import UsageError
 from tests.client.answering import Answering, Connection
 from tests.support.authority import Authority
+from tests.support.waiting import in_thread
 
 Ask = Callable[[Endpoint, Tls | None, bytes], Any]
 PATH = "/service/Method"
@@ -119,6 +120,21 @@ def test_a_server_without_tls(ask: Ask) -> None:
     with pytest.raises(TransportError, match="does not speak TLS; use http://"):
         ask(Endpoint(server.address, secure=True), None, b"")
     server.close()
+
+
+def test_a_server_that_closes_the_connection_as_a_plain_etcd_does(ask: Ask) -> None:
+    def close_after_greeting() -> None:
+        connection, _ = listener.accept()
+        with connection:
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(4096):  # unread data would reset the connection
+                pass
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        closed = in_thread(close_after_greeting)
+        with pytest.raises(TransportError, match="expect http://, or require a client certificate"):
+            ask(Endpoint(f"127.0.0.1:{listener.getsockname()[1]}", secure=True), None, b"")
+        closed()
 
 
 def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -> None:

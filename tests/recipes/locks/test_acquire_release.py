@@ -233,6 +233,7 @@ def test_a_release_that_is_not_awaited_changes_nothing() -> None:
         ("lock", "locks", True),
         ("lock", "rlock", True),
         ("read lock", "write lock", True),
+        ("write lock", "read lock", True),
         ("semaphore", "semaphore", True),
         ("lock", "semaphore", False),
     ],
@@ -251,6 +252,8 @@ def test_waiting_for_ones_own_lock_logs_a_warning_and_continues(
     assert KINDS[wanted](client).acquire(timeout=4) is False
     assert sandbox.clock.now() - before == pytest.approx(4)
     assert ["waiting for 'stock', which it already holds" in each for each in caplog.messages] == [True] * warns
+    if held == "read lock":
+        assert "release the read lock before acquiring the write lock" in caplog.text
 
 
 def test_a_guard_that_was_passed_on_may_end_the_wait_for_ones_own_lock(caplog: pytest.LogCaptureFixture) -> None:

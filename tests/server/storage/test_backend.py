@@ -424,7 +424,8 @@ def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) 
         _fill(backend, range(3), 1)
         backend.flush()
         before = set(tmp_path.iterdir())
-        with patch("os.fsync", side_effect=OSError(errno.ENOSPC, "full")), pytest.raises(BackendFull):
+        failure = patch("os.fsync", side_effect=OSError(errno.ENOSPC, "no space"))
+        with failure, pytest.raises(BackendFull, match=r"probably because the disk is full: .*no space"):
             backend.write_copy()
         assert (set(tmp_path.iterdir()), backend.in_use) == (before, False)
         backend.write_copy()
