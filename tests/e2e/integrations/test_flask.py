@@ -43,6 +43,11 @@ def write_application(folder: Path, url: str, *, ttl: int = 60) -> None:
     write(folder, {"shop.py": APPLICATION.format(url=url, ttl=ttl), "gunicorn.conf.py": REGISTRATION})
 
 
+def wait_until_ready(port: int) -> None:
+    """On a busy machine, a worker's first request can take longer than its first probe waits."""
+    until(lambda: ask(port, "/ready")[0] == 200, "it is ready")
+
+
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     """gunicorn registers once and returns 409 while another process holds the lock, with or without --preload."""
     write_application(tmp_path, endpoint)
@@ -53,7 +58,7 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
                 assert ask(port, "/reports/monday")[0] == 409
                 assert ask(port, "/reports/tuesday")[0] == 200
             assert ask(port, "/reports/monday")[0] == 200
-            until(lambda port=port: ask(port, "/ready")[0] == 200, "it is ready")  # type: ignore[misc]
+            wait_until_ready(port)
         with coord.connect(endpoint, namespace="/shop/") as own:
             expected = sorted(f"127.0.0.1:{port}" for port in (usual, preloaded))
             until(lambda: sorted(each.address for each in own.instances("shop")) == expected, "both are registered")
@@ -103,8 +108,8 @@ def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) 
         def statuses() -> tuple[int, int]:
             return ask(port, "/reports/monday")[0], ask(port, "/ready")[0]
 
-        assert ask(port, "/reports/monday")[0] == 200
-        until(lambda: statuses() == (200, 200), "it is ready")
+        wait_until_ready(port)
+        assert statuses() == (200, 200)
         server.kill()
         until(lambda: statuses() == (503, 200), "no lock, but still ready")
         until(lambda: '"connected"' not in ask(port, "/ready")[1], "the body shows the outage")
