@@ -34,9 +34,9 @@ class DuplicateDetector:
                 self._warn()
             return
         if not found.lease:
-            return
+            return  # a plain put, since a process that maintains the key would attach its lease
 
-        # Another process has replaced us.
+        # Another process has replaced us. Once that is confirmed, touch the key so that it warns too.
         if found.lease == self._other_lease:
             self._reads += 1
         else:

@@ -60,7 +60,7 @@ def quoted(what: str, name: object) -> bytes:
     """URL-quote a name for use as one segment of a key.
 
     Raises:
-        UsageError: If the name is not a non-empty string.
+        UsageError: If the name is not a non-empty str, is not valid Unicode or contains a memory address.
     """
     name = check_text(name, what)
     check_stable(name)

@@ -115,7 +115,7 @@ class CallName:
         self._name = name
         self._fields = name_fields(name)
         if not self._fields:
-            return
+            return  # `fill` then needs no signature
 
         import inspect  # slow to import, and a plain lock does not need it
 

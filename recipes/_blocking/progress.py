@@ -91,7 +91,7 @@ class Reporter(EphemeralBase[ProgressPart]):
         self._finish(PartState.FAILED, error, timeout)
 
     def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
-        """Replace the live key with one that records the outcome."""
+        """Replace the live key with one that records the outcome, unless the part has already ended."""
         with self._lock:
             if self._closed:
                 return

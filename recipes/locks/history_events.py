@@ -135,13 +135,14 @@ class LockDecoder(Decoder):
             return None
 
         added = _Contender(queue_id, item, parse_owner(item.value), is_candidate=False)
+        # Locks and elections share a layout, in which the recipe is empty. Only the value distinguishes them.
         added.is_candidate = not queue_id.recipe and (added.owner.candidate or added.has_custom_value)
         self._contenders[item.key] = added
         self._queues.setdefault(queue_id, {})[item.key] = added
         return added
 
     def _update(self, revision: int, known: _Contender, item: KeyValue) -> Iterator[HistoryEvent]:
-        """Record a contender's new value, and yield the event that explains it."""
+        """Record a contender's new value. If it has changed, yield the event that explains it."""
         before = known.item
         known.item = item
         known.owner = parse_owner(item.value)
@@ -149,9 +150,10 @@ class LockDecoder(Decoder):
             return
 
         if not item.value.startswith(HANDED_OVER):
+            # Apart from a handover, only the leader of an election changes its value.
             known.is_candidate = not known.queue_id.recipe
             yield self._event(revision, known, "proclaimed")
-        elif known.owner.task == "detached":
+        elif known.owner.task == "detached":  # written by `handover.detach`
             yield self._event(revision, known, "handed_over")
         else:
             yield self._event(revision, known, "adopted", at=known.requested_at)
@@ -168,7 +170,7 @@ class LockDecoder(Decoder):
         reason = f": {self._leases.describe_end()}" if lease_ended else ""
         if not gone.holds:
             action = "withdrew"
-        elif lease_ended is None:
+        elif lease_ended is None:  # nothing shows whether it was released or its lease ended
             action = "ended"
         elif lease_ended:
             action = "lease_ended"
@@ -183,7 +185,7 @@ class LockDecoder(Decoder):
             holders = count_admitted(parse_demand(contender.item.value) for contender in queue)
         elif queue_id.recipe == RWLOCKS:
             leading_readers = list(takewhile(lambda contender: not contender.writes, queue))
-            holders = max(1, len(leading_readers))
+            holders = max(1, len(leading_readers))  # without such readers, the first writer holds it
         else:
             holders = 1
 
@@ -195,7 +197,7 @@ class LockDecoder(Decoder):
     def _event(
         self, revision: int, contender: _Contender, action: str, suffix: str = "", at: float = 0.0
     ) -> HistoryEvent:
-        """Return an event about a contender. `suffix` is appended to its sentence."""
+        """Return an event about a contender. `suffix` is appended to its sentence, and `at` is its time, or 0."""
         item = contender.item
         owner = contender.owner
 

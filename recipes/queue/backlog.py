@@ -93,7 +93,7 @@ async def _ready_times(keys: QueueKeys, items: Sequence[KeyValue], retrier: Retr
     entries = [entry for item in items if (entry := parse_stored(keys, item))]
     contents = await read_contents(keys, entries, retrier)
 
-    # A due job stays among the delayed ones until a consumer moves it.
+    # A due job stays among the delayed ones until a consumer moves it. Due times are stored in milliseconds.
     times = [due / 1000 for item in items if (due := keys.parse_due(item.key))]
     delayed_items = [item for item in items if item.key.startswith(keys.delayed)]
     delayed_ids = {entry.job for item in delayed_items if (entry := parse_stored(keys, item))}
@@ -127,6 +127,7 @@ async def _first_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retri
             break
         items.append(item)
 
+        # Skip the other jobs of this priority.
         priority_prefix = item.key[: len(keys.ready) + len("00/")]
         start = prefix_end(priority_prefix)
     return items

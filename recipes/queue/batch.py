@@ -30,6 +30,7 @@ class Batcher:
     async def commit(self, requests: Sequence[Txn], send: Callable[[Txn], Awaitable[TxnResult]]) -> list[TxnResult]:
         """Commit transactions through `send`, in as few requests as possible, and return the result of each."""
         results: list[TxnResult] = []
+        # The next batch begins with the first transaction that has no result yet.
         while batch := requests[len(results) : len(results) + self.limit]:
             if len(batch) == 1:
                 results.append(await send(batch[0]))
@@ -38,7 +39,7 @@ class Batcher:
             try:
                 response = await send(self._combine(batch))
             except RequestTooLarge:
-                self.limit = len(batch) // 2
+                self.limit = len(batch) // 2  # try the same transactions in smaller batches
                 continue
 
             # A nested result has no revision of its own. The result of the shared write, if any, comes last.

@@ -96,7 +96,7 @@ def _describe(error: BaseException) -> tuple[str, str]:
     try:
         report = traceback.TracebackException.from_exception(error)  # unlike str(error), it survives a broken __str__
         trace = "".join(line[:MAX_ERROR_LENGTH].rstrip("\n") + "\n" for line in report.format())
-    except Exception:  # noqa: BLE001 - but not always a broken __getattr__, or a SyntaxError whose text is bytes
+    except Exception:  # noqa: BLE001 - formatting can fail on a broken __getattr__, or a SyntaxError with bytes as text
         return type(error).__name__, ""
 
     summary = f"{type(error).__name__}: {report}".removesuffix(": ")  # the message may be empty

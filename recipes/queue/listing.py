@@ -82,7 +82,7 @@ async def list_page(keys: QueueKeys, prefix: bytes, limit: int, after: str | Non
     """Return up to `limit` ready, delayed or dead jobs whose keys follow the cursor `after`."""
     start, end = all_of(prefix)
     if after is not None:
-        start = prefix + after.encode() + b"\0"
+        start = prefix + after.encode() + b"\0"  # the next possible key
     result = await retrier.read(Get(start, end, limit=limit))
 
     items = result.items
@@ -112,7 +112,7 @@ async def read_dead_keys(keys: QueueKeys, retrier_for_page: Callable[[], Retrier
         items += page.items
         if not page.more:
             return _in_queue_order(keys, items)
-        start = items[-1].key + b"\0"
+        start = items[-1].key + b"\0"  # the next possible key
 
 
 async def list_active(keys: QueueKeys, retrier: Retrier) -> list[JobInfo]:
@@ -150,6 +150,7 @@ async def locate_job(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyVa
 
 
 async def _locate(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue | None, dict[bytes, int], int]:
+    """Make one attempt of `locate_job`."""
     read_claims = Get(*all_of(keys.claims + b"/"))
     count_content = Get(keys.job_key(job), count_only=True)
     read_taken = Get(keys.taken_key(job))
@@ -170,7 +171,7 @@ async def _locate(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue
 
 
 async def _search(keys: QueueKeys, prefix: bytes, job: str, revision: int, retrier: Retrier) -> KeyValue | None:
-    """Scan a range that is not sorted by job ID. An index would cost every put and take another write."""
+    """Return the job's key below `prefix`, if any, by a scan. An index would cost every put and take another write."""
     start, end = all_of(prefix)
     while True:
         page = await retrier.read(Get(start, end, limit=SEARCH_BATCH, revision=revision))
@@ -183,7 +184,7 @@ async def _search(keys: QueueKeys, prefix: bytes, job: str, revision: int, retri
 
         if not page.more:
             return None
-        start = page.items[-1].key + b"\0"
+        start = page.items[-1].key + b"\0"  # the next possible key
 
 
 def _leases(claims: Sequence[KeyValue]) -> dict[bytes, int]:
@@ -223,7 +224,7 @@ async def _describe(
                 priority=entry.priority,
                 attempts=entry.attempts,
                 put_at=content.put_at,
-                due_at=(keys.parse_due(item.key) or 0) / 1000,
+                due_at=(keys.parse_due(item.key) or 0) / 1000,  # stored in milliseconds
                 lease=leases.get(entry.job.encode(), 0),
                 failures=failures.get(entry.job, ()),
                 consumer=taker.process,

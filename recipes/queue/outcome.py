@@ -98,7 +98,7 @@ async def _wait_for_outcome(keys: QueueKeys, job: str, retrier: Retrier, limit: 
     reads = (Get(content_key, keys_only=True), Get(dead_key, keys_only=True), Get(*all_of(keys.failures_of(job))))
     targets = [WatchTarget(content_key, puts=False), WatchTarget(dead_key, deletes=False)]
 
-    existed_at = 0
+    existed_at = 0  # until a read has found the job
     while True:
         result = await retrier.txn(Txn(then=reads))
         content, dead, failures = map(result.range, range(len(reads)))
@@ -129,6 +129,7 @@ async def _find_outcome(keys: QueueKeys, job: str, existed_at: int, gone_at: int
     low = existed_at or enqueued_after
     high = gone_at
 
+    # The deletion is after `low`, and no later than `high`.
     while high - low > 1:
         middle = (low + high) // 2
         if await _is_before_end(keys, job, enqueued_after, revision=middle, retrier=retrier):

@@ -85,7 +85,7 @@ class QueueKeys:
             return None
 
         _, fields = parsed
-        name = fields.get("by")
+        name = fields.get("by")  # written by `QueueHead.take_txn`
         if not isinstance(name, str):
             return None
         return self.claims + b"/" + name.encode()
@@ -139,7 +139,7 @@ class QueueKeys:
         if entry.failures:
             ops += (Delete(*all_of(self.failures_of(entry.job))),)
 
-        task = content.metadata.get("named")
+        task = content.metadata.get("named")  # the `task` argument of `put`
         if task and isinstance(task, str):
             ops += (_delete_name(self.task_key(task), entry),)
         return ops
@@ -208,7 +208,7 @@ class QueueEntry(NamedTuple):
 
     @property
     def fields(self) -> dict[str, int | str]:
-        """The stored fields other than the slot."""
+        """The stored fields other than the slot. Those that most jobs do not need are omitted while they are unset."""
         fields: dict[str, int | str] = {"order": self.order, "due": self.due, "tries": self.attempts}
         if self.interruptions or self.failures:
             fields |= {"interruptions": self.interruptions, "failures": self.failures}

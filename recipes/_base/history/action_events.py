@@ -51,7 +51,7 @@ def _events(revision: int, record: OperatorAction) -> Iterator[HistoryEvent]:
         action=record.action, kind=record.kind, name=record.name, target=target or "all instances"
     )
 
-    affected = record.locks or ((record.name, 0),)
+    affected = record.locks or ((record.name, 0),)  # without locks: the object itself, which has no fencing token
     for name, fence in affected:
         message = f"{who} {predicate}"
         if fence:

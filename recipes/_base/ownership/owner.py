@@ -57,7 +57,7 @@ _prefixes: WeakKeyDictionary[object, tuple[int, str]] = WeakKeyDictionary()
 def describe_caller(client: object, task: str | None = None) -> bytes:
     """Return the value to store for the calling thread or task, or for the owner named `task`."""
     # The start of the JSON object describes the process. It is cached, because it is needed for every acquisition.
-    generation, prefix = _prefixes.get(client, (-1, ""))
+    generation, prefix = _prefixes.get(client, (-1, ""))  # no process has the generation -1
     if generation != fork.generation():
         fields = {"host": socket.gethostname(), "pid": os.getpid(), "client": secrets.token_hex(4)}
         generation = fork.generation()

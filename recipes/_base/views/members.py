@@ -61,7 +61,7 @@ def member_changes(changed: Pairs[M], create: Callable[[ChangeKind, M, int], C],
                 changes.append((ChangeKind.LEFT, before))
         elif before is None:
             changes.append((ChangeKind.JOINED, after))
-        elif before is not after and _content(before) != _content(after):
+        elif before is not after and _content(before) != _content(after):  # the first test saves two copies
             changes.append((ChangeKind.UPDATED, after))
 
     changes.sort(key=_report_order)

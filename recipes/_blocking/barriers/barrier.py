@@ -161,6 +161,8 @@ class Barrier(BarrierProperties):
         retrier = self._retrier(timeout)
         state = self._read(retrier)
         current = state.round.number if error is None else error.round
+
+        # A conflict leaves the number unchanged, and any client's reset advances it.
         while state.round.number == current:
             state = self._end_round(state, BROKEN, retrier)
 
@@ -182,7 +184,11 @@ class Barrier(BarrierProperties):
         return _state_after(run_blocking(retrier.create_key(ticket, request)))
 
     def _wait(self, ticket: Ticket, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> int:
-        """Take one step after another until the party's key holds the outcome. Return its position if it has passed."""
+        """Take one step after another until the party's key holds the outcome, and return the party's position.
+
+        Raises:
+            BarrierBroken: If the outcome is not that the party has passed.
+        """
         own = self._own_arrival(state, ticket)
         action = self._action  # None once it has been called
         while own.state in (UNCOUNTED, WAITING):
@@ -221,7 +227,7 @@ class Barrier(BarrierProperties):
         raise LeaseLost(text, cause="withdrawn", lease=ticket.session.lease)
 
     def _arrive(self, own: Arrival, state: BarrierState, limit: WaitLimit, retrier: Retrier) -> BarrierState:
-        """Join the current round, or wait for the next one if it is full."""
+        """Try to join the current round, or wait for the next one if it is full. Return the state in either case."""
         current = state.round
         if current.broken:
             raise self._broken(current.number)
@@ -232,7 +238,7 @@ class Barrier(BarrierProperties):
         if not is_last:
             limit.check_may_wait()
 
-        # The round is full, and ends when the action of its last party has returned.
+        # A full round ends when the action of its last party has returned. Wait for that.
         if current.arrived >= self.parties:
             targets = [WatchTarget(self._round_key), self._deletions]
             catch_up = partial(_state_if_changed, self._all_keys, state, own, retrier)
@@ -283,6 +289,7 @@ class Barrier(BarrierProperties):
         finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
 
         def outcome(event: WatchEvent) -> Arrival | bool:
+            """Return the party's outcome, True if a party may be missing, or False to keep waiting."""
             if event.kind is EventKind.DELETE:
                 return event.item.key not in finished
             arrival = parse_arrival(event.item)
@@ -305,7 +312,15 @@ class Barrier(BarrierProperties):
         return BarrierBroken(f"barrier {self.name!r} is broken", name=self.name, round=number)
 
     def _give_up(self, backend: Backend, ticket: Ticket) -> int:
-        """Break the round after a timeout. If it has completed in the meantime, return the party's position."""
+        """Leave after a timeout, which breaks the round if this party was counted.
+
+        Returns:
+            The party's position, if the round has completed in the meantime.
+
+        Raises:
+            BarrierTimeout: If it has not.
+            OutcomeUnknown: If the server did not respond in time.
+        """
         retrier = Retrier(backend, backend.now() + LEAVE_SECONDS, ticket.session)
         try:
             state = self._read(retrier)

@@ -50,7 +50,7 @@ def work_as_leader(
         leader = run_blocking(campaign())
         elected_at = backend.now()
         delay = 0.0
-        lost = True  # in case it is lost before the block is entered
+        lost = True  # in case leadership is lost before the block is entered
 
         try:
             with leader:
@@ -60,6 +60,7 @@ def work_as_leader(
                     finally:
                         # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
                         lost = leader.ended.is_set()
+                # The release can still reveal that the key was gone.
                 if not lost and run_blocking(leader._release()):
                     return result
         except ClusterReset as error:  # One of the function's requests can reveal the loss before `lost` is set.

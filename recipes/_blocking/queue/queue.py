@@ -472,7 +472,7 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
         return [Content(value, metadata | {"type": kind}) for value, kind in map(encode, items)]
 
     def _put_limit(self, timeout: Timeout) -> WaitLimit:
-        """Return how long a put may take."""
+        """Return how long a put may take. DEFAULT means no limit in a bounded queue, otherwise the client's timeout."""
         if self.maxsize:
             return wait_limit(self._client._backend, timeout_seconds(timeout, None))  # rejects a negative timeout
 

@@ -133,7 +133,7 @@ class QueueHead:
         )
 
     def read_ops(self, limit: int = 0) -> tuple[Get, ...]:
-        """Return the operations that read a page."""
+        """Return the operations that read a page of `limit` jobs, or of `page_size` if that is 0."""
         return (self.read_jobs(limit), *self._read_state)
 
     def page_size_for(self, count: int) -> int:
@@ -155,7 +155,7 @@ class QueueHead:
 
     def snapshot(self, result: TxnResult) -> Snapshot:
         """Extract the reads from the response to a transaction that ends with `read_ops`."""
-        read_count = 1 + len(self._read_state)
+        read_count = 1 + len(self._read_state)  # the jobs, and the rest
         ranges = [result.range(position) for position in range(-read_count, 0)]
         return Snapshot(result.header.revision, ranges)
 
@@ -204,7 +204,7 @@ class QueueHead:
         still_ready = Compare(ready, Attribute.CREATE, Relation.EQUAL, job.create_revision)
         nothing_requeued = Compare(keys.returned, Attribute.MOD, Relation.EQUAL, page.returned_revision)
         compares: tuple[Compare, ...] = (still_ready, missing(claim), nothing_requeued, self.gate_unchanged(page))
-        if entry.priority:
+        if entry.priority:  # 0 is the highest
             # No job with a higher priority has been enqueued since the page was read.
             end = keys.ready + b"%02x/" % entry.priority
             compares += (Compare(keys.ready, Attribute.CREATE, Relation.LESS, page.revision + 1, end),)

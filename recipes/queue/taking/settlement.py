@@ -138,7 +138,7 @@ class Settlement(NamedTuple):
             return False
 
         # The claim is gone after a lost response.
-        key_exists = bool(result.range(0).items)
+        key_exists = bool(result.range(0).items)  # the job's dead key or its content; see `Claim._settlement`
         if self.kills:
             return key_exists  # the job is dead
         if self.deletes:
@@ -177,7 +177,7 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
     except LeaseLost:
         return [False] * len(batch)
 
-    revision = 0
+    revision = 0  # of the last request that has settled a job, if any
     for settlement, result in zip(batch, results, strict=True):
         if result.succeeded:
             revision = result.header.revision

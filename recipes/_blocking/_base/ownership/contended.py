@@ -100,7 +100,8 @@ class Guarded(Contended[A], ABC):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # FastAPI enters and leaves a block in different threads. The newest guard may then belong to a successor.
+        # FastAPI enters and leaves a block in different threads, so the caller may have no guard. Take the oldest then,
+        # because the newest may belong to a successor.
         guard = self._entered.take(caller(), lambda _: True, oldest=True)
         if guard is None:
             raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)

@@ -55,6 +55,7 @@ class GuardEvent(Checked):
                 mailbox.wait(min(left, guaranteed or math.inf))
                 guaranteed = guard.remaining()
 
+            # In a forked child, the guard and its `on_lost` belong to the parent.
             if guard.state is LeaseState.LOST and guard.cause != "forked":
                 guard._announce_loss_from_waiter()
             return True

@@ -75,6 +75,7 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
             RequestRefused: If the server denied access to the range.
             ClosedError: If the client was closed.
         """
+        # A view that is not open has no background task, so this iterator drives a mirror of its own.
         if self._following is None:
             with closing(self._follow()) as follower:
                 while True:
@@ -82,7 +83,7 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
                         yield change
 
         following = self._followed()
-        state = None
+        state = None  # the first difference is then all entries
         with following.waking(Mailbox()) as changed:
             while not following.closed:
                 following.check()
