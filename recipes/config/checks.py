@@ -27,7 +27,7 @@ Published = Sequence[tuple[Any, Sequence[str]]]
 
 
 def check_texts(texts: Mapping[str, str], published: Published) -> list[str]:
-    """Return warnings about raw values.
+    """Check raw values against each schema. Return warnings about missing schemas and about fields that none has.
 
     Raises:
         ConfigInvalid: If a process is certain to reject one of them.
@@ -70,7 +70,10 @@ def describe_processes(names: Sequence[str]) -> str:
 
 @none_if_invalid
 def _field_schema(schema: Any, path: str) -> Any:
-    """Return the schema of a field: None if it is unknown, False if unknown fields are rejected."""
+    """Return the schema of a field: None if it is unknown, False if unknown fields are rejected.
+
+    A missing or malformed schema also gives None, through the decorator.
+    """
     for name in path.split("/"):
         if schema is False or schema == {}:  # everything below is rejected, or accepted
             break
@@ -155,7 +158,7 @@ def _pydantic_name(table: Mapping[str, str], keyword: object) -> str:
 
 
 def _choice(values: Any) -> Any:
-    """Translate the values of an ``enum`` to a core schema."""
+    """Translate the values of an ``enum`` to a core schema. Unless all are strings or integers, it accepts anything."""
     literal = {"type": "literal", "expected": values}
     if all(isinstance(value, str) for value in values):
         return literal

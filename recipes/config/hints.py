@@ -63,8 +63,9 @@ def _read_like(hint: Any, text: str) -> Any:
             return text
         return None
 
+    # Text that is valid JSON already has a type. Only a bool hint overrides it, because 0 and 1 are also flags.
     if parsed != text and not isinstance(hint, bool):
-        return None  # JSON has a type of its own, but 0 and 1 are also flags
+        return None
 
     try:
         value = conform(text, schema_like(hint), "")

@@ -53,7 +53,7 @@ class ConfigDecoder(Decoder):
             if family_of(item.key) != OUTSIDE:
                 self._configs.add(split_key(item.key)[0])
             if family_of(item.key) == REPORTS:
-                self._report(revision, item)
+                self._report(revision, item)  # only to record it; its event is dropped
         return ()
 
     def decode(self, revision: int, changes: Sequence[WatchEvent]) -> Iterator[HistoryEvent]:
@@ -101,7 +101,7 @@ class ConfigDecoder(Decoder):
             self._leased.add(key)
             return []
 
-        # A deletion does not say whether the key had a lease.
+        # A key with a lease is not a field, but a deletion does not say whether the key had one.
         was_leased = key in self._leased or looks_like_contender(key.rpartition(b"/")[2])
         self._leased.discard(key)
         if change.kind is EventKind.DELETE and was_leased:

@@ -63,7 +63,7 @@ def _describe_defaults(record: Record) -> dict[str, JsonSchema]:
 
 def _describe_default(node: Node) -> JsonSchema:
     """Describe a field whose type is implied by its default."""
-    if node.like is None:
+    if node.like is None:  # the default implies no type, so any value and any field below it is accepted
         return {"additionalProperties": {}}
 
     if isinstance(node, Record):
@@ -137,6 +137,7 @@ class _Walk:
             case "default" if core.get("on_error", "raise") == "raise":
                 return self._convert(core["schema"], node)
             case "default" | "function-before" | "function-wrap":
+                # These can replace the input, so a value that violates the inner schema may still be accepted.
                 return replace(self, certain=False)._convert(core["schema"], node)
             case "model" | "dataclass":
                 # The constructor of pydantic-settings adds values from other sources, but changes none.

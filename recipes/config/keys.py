@@ -39,7 +39,7 @@ class KeyRanges:
             raise UsageError(f"invalid prefix {prefix!r}: names under coord/ are reserved")
 
         self.history = own_range(b"config", self.prefix) + b"/"
-        self.history_end = self.history + b":"  # the keys end in digits
+        self.history_end = self.history + b":"  # the keys end in digits, and ":" follows "9"
 
     def field_key(self, path: str) -> bytes:
         """Return the key of a field."""

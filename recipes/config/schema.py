@@ -137,6 +137,7 @@ def schema_of(model: Any) -> Record:
     if model is dict:
         return UNTYPED
 
+    # A `RootModel` of a mapping accepts any fields, as `dict` does.
     root = _root_type(model)
     if (get_origin(root) or root) in (dict, Mapping):
         schema: Node = UNTYPED
@@ -163,7 +164,7 @@ def schema_like(default: Any) -> Node:
     if kind in (int, float):
         kind = int | float  # a default of 1 must not rule out 1.5
     try:
-        adapter(kind)
+        adapter(kind)  # only to find out whether pydantic supports the type
     except UsageError:
         return UNTYPED
 
@@ -204,8 +205,8 @@ def _root_type(kind: Any) -> Any:
 
 def _record(kind: Any, enclosing: tuple[Any, ...]) -> Record | None:
     """Return the fields of a type, or None if it has none. `enclosing` holds the types that it is nested in."""
-    if not isinstance(kind, type) or kind in enclosing:
-        return None  # a recursive type is stored as one value
+    if not isinstance(kind, type) or kind in enclosing:  # the latter is recursive, and is stored as one value
+        return None
 
     within = (*enclosing, kind)
     if _is_pydantic(kind):
@@ -252,7 +253,7 @@ def _with_default(node: Node, declaration: Any) -> Node:
 def _alias(info: Any) -> str | None:
     """Return the alias under which pydantic expects a field, or None."""
     alias = info.validation_alias
-    candidates = getattr(alias, "choices", None) or (alias, info.alias)
+    candidates = getattr(alias, "choices", None) or (alias, info.alias)  # `AliasChoices` lists several
     for candidate in candidates:
         if isinstance(candidate, str):
             return candidate
@@ -553,7 +554,7 @@ def _flatten(value: Any, node: Node | None, path: str, *, schema: Record, on_unk
     if node is None:
         on_unknown(path)
         return {}
-    if isinstance(node, Leaf) or isinstance(value, Default):
+    if isinstance(node, Leaf) or isinstance(value, Default):  # DEFAULT removes a field of any kind
         return {path: value}
 
     # A map is one value, unless it is the whole model.
@@ -565,7 +566,7 @@ def _flatten(value: Any, node: Node | None, path: str, *, schema: Record, on_unk
         if value is None and node.nullable:
             return {path: None}
         raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar")
-    if not parts and path:
+    if not parts and path:  # an empty nested model would otherwise leave no trace
         return {path: {}}
 
     values: dict[str, Any] = {}
@@ -656,7 +657,7 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
 
     try:
         if schema.wraps_root and not tree:
-            return freeze(model())
+            return freeze(model())  # nothing is set, so the root's default applies
         data = tree["root"] if schema.wraps_root else tree
         if as_json:
             return freeze(adapter(model).validate_json(json.dumps(data), by_name=True))

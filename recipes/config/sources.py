@@ -277,7 +277,7 @@ def load_file(path: Path) -> Mapping[Any, Any]:
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from error
     except UsageError:
-        raise
+        raise  # an unsupported extension, which the next clause must not convert
     # The YAML parser's exceptions share no base class with those of the other parsers.
     except Exception as error:
         raise ConfigInvalid(f"{path}: {error}") from error
@@ -322,7 +322,10 @@ def read_environment(prefix: str, schema: Record, hints: Hints) -> Layer:
 
 
 def _variable_path(words: list[str], schema: Record) -> str | None:
-    """Return the path of the field that an environment variable refers to, ignoring case."""
+    """Return the path that the `words` of a variable's name refer to, ignoring case; None if one of them is empty.
+
+    A word that names no declared field is taken in lower case.
+    """
     path: list[str] = []
     for word in words:
         node = find_field(schema, "/".join(path)) if path else schema

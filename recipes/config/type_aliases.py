@@ -39,6 +39,7 @@ def _may_contain(kind: Any, alias: Any, visited: tuple[Any, ...]) -> bool:
     elif origin is Annotated:
         parts = parts[:1]
 
+    # Look inside other aliases too, but only once, because they may be recursive themselves.
     if _is_alias(origin) and origin not in visited:
         parts = (*parts, origin.__value__)
         visited = (*visited, origin)

@@ -310,7 +310,7 @@ class Update:
         retrier = self._retrier
         number = self._last_number(snapshot) + 1
         if edited:
-            number += 1
+            number += 1  # the entry of the edit takes the first number
 
         try:
             request = self._request(snapshot, texts, number, edited)
@@ -323,6 +323,7 @@ class Update:
                 message = f"{subject} does not fit in one request together with the changed fields: {error}"
                 raise RequestTooLarge(message, **error.facts) from error
 
+            # Try again without the entry of the edit, which is another copy of the whole state.
             number, response = await self._send(snapshot, texts, edited=())
             if response.succeeded or retrier.in_doubt:
                 logger.warning("%s is too large to give an edit made outside coord its own history entry", subject)
@@ -375,6 +376,7 @@ class Update:
         no_new_entry = Compare(keys.entry_key(0), Attribute.MOD, Relation.LESS, newer, range_end=keys.history_end)
 
         changing = {keys.field_key(path) for path in changed}
+        # False sorts first, so the changing keys are within the limit.
         compared = sorted(snapshot.items.values(), key=lambda item: item.key not in changing)[:MAX_OPERATIONS]
         not_deleted = [Compare(item.key, Attribute.MOD, Relation.EQUAL, item.mod_revision) for item in compared]
         return (no_new_field, no_new_entry, *not_deleted)

@@ -74,6 +74,7 @@ class Balance:
 
     def _least_loaded(self, instances: Sequence[Instance], load: Mapping[bytes, Sized]) -> Instance:
         """Choose the instance that would have the fewest requests for its weight. Ties are broken at random."""
+        # The 1 is the request that is being placed.
         loads = [(len(load.get(instance.key, ())) + 1) / instance.weight for instance in instances]
         least = min(loads)
 
@@ -125,6 +126,7 @@ class Balance:
         """Choose at random by weight, within the caller's zone if it has any instances."""
         weighed, local, cumulative = self._weights
         if instances is not weighed:
+            # For "weighted", the zone is None and matches no instance, so all of them count.
             local = [instance for instance in instances if instance.zone == self._zone] or instances
             cumulative = list(accumulate(instance.weight for instance in local))
             self._weights = (instances, local, cumulative)
@@ -175,6 +177,7 @@ class Ejections:
 
     def failed(self, key: bytes, now: float) -> None:
         """Record a failed request. Failures during an ejection are ignored, since those requests predate it."""
+        # Forget the ejections whose count has reset.
         for other_key, ejection in dict(self._ejections).items():
             if now >= ejection.resets_at:
                 self._ejections.pop(other_key, None)

@@ -51,7 +51,7 @@ class ServiceDecoder(Decoder):
                 continue
 
             self._instances[item.key] = (instance, item.lease)
-            if before is None or lease_before != item.lease:
+            if before is None or lease_before != item.lease:  # another lease means that it has registered again
                 yield self._event(revision, instance, item.lease, action="registered", predicate="registered")
             elif changed := _describe_change(before, instance):
                 yield self._event(revision, instance, item.lease, action="changed", predicate=changed)

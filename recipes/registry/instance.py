@@ -181,7 +181,7 @@ def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") 
     Results are interned, so that many views of a large service share their instances. Foreign layouts need `service`,
     because it cannot be derived from the key.
     """
-    foreign_service = "" if layout == "coord" else service
+    foreign_service = "" if layout == "coord" else service  # so that a view of all services shares the instances too
     identity = (item.key, item.value, item.create_revision, foreign_service, layout)
     instance = _parsed.get(identity)
     if instance is not None:

@@ -87,7 +87,7 @@ def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) 
         return served  # a URL
     given_host, _ = _host_and_port(given)
     if given_host not in ANY_HOST:
-        return served
+        return served  # a host that was given is taken as it is
 
     host, port = _host_and_port(served)
     servers = [_host_and_port(endpoint) for endpoint in endpoints if not endpoint.startswith("unix:")]
@@ -131,7 +131,7 @@ def warn_not_listening(service: str, given: str | None) -> None:
 def check_advertised(given: str | None) -> None:
     """Raise `UsageError` if the address in the argument or in the environment is malformed."""
     try:
-        detects_port(given)
+        detects_port(given)  # only to parse the address
     except (TypeError, ValueError, AttributeError) as error:
         raise UsageError(f"the address {_advertised(given)!r} is not HOST, HOST:PORT, :PORT or a URL") from error
 
@@ -162,7 +162,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _own_address(wildcard: str, servers: Sequence[str]) -> str:
-    """Return the local address of the default route, or else of the route to one of the servers."""
+    """Return the local address of the default route, or else of the route to one of the servers, or else 127.0.0.1."""
     family = socket.AF_INET6 if wildcard == "::" else socket.AF_INET
 
     # These addresses are reserved for documentation, so they normally take the default route.

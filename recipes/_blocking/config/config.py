@@ -312,6 +312,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         # If the store is empty but the cache file has values, the store has lost them.
         state = follower.snapshot
+        # `stored_revision` is 0 if the store could not be read.
         store_is_empty = state.stored_revision and not state.kept and not self._keys.field_texts(state.items.values())
         if store_is_empty and self._file is not None:
             self._file.load(follower.keep_saved)
@@ -519,7 +520,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         if self._following is not None and not self._followed().follower.has_read:
             # After a data loss, a write before the next read would make the store look like a restored backup.
-            self._wait_until_shown(0, deadline)
+            self._wait_until_shown(0, deadline)  # any revision will do
 
         applied = run_blocking(update.apply(transform))
         if self._following is not None:
@@ -527,7 +528,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return self._change_of(applied)
 
     def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
-        """Wait until the mirror has read the store and reached `revision`, or until the deadline."""
+        """Wait until the mirror has read the store and reached `revision`, has stopped, or the deadline has passed."""
         following = self._followed()
         with following.waking(Mailbox()) as changed:
             follower = following.follower
@@ -546,7 +547,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def _is_kept(self, path: str) -> bool:
         """Return whether a field, or a part of it, is among the values that are kept after a data loss."""
         kept = self._state().kept
-        return apply_texts(kept, {path: None}) != kept
+        return apply_texts(kept, {path: None}) != kept  # deleting the field would change them
 
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
         """Return an applied change as this process sees it."""
@@ -555,7 +556,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         try:
             old = self._layers.build(before).value
         except ConfigInvalid:
-            old = None
+            old = None  # the change has replaced an invalid state
 
         fields = changed_fields(before, after)
         written = text_differences(applied.before, applied.after)
@@ -598,7 +599,12 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return self._validated(texts, values)
 
     def _validated(self, texts: Texts, requested: Mapping[str, Any] | None = None) -> Texts:
-        """Return the raw values if they are valid."""
+        """Return the raw values if they are valid together with the kept ones. See `Layers.check` for `requested`.
+
+        Raises:
+            ConfigInvalid: If the values do not match the model.
+            UsageError: If a requested value would not be read back unchanged, or removes a field that is only kept.
+        """
         effective = self._over_kept(texts)
         self._layers.check(effective, requested or {})
 

@@ -186,6 +186,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             self._save(following)  # not in a thread: the event loop may be closing
 
     def _save(self, following: FollowTask[InstanceMirror]) -> None:
+        """Write the instances to the state file, unless they came from there or panic mode is active."""
         mirror = following.follower
         snapshot = mirror.snapshot
         if self._file is None or mirror.from_file:

@@ -85,7 +85,7 @@ class Drains(Named):
         if ttl is not None:
             lease = run_blocking(backend.grant(ttl, deadline=deadline))
 
-        key = self._prefix
+        key = self._prefix  # the key of the whole service's drain
         if name is not None:
             key += quoted("instance", name)
         put = Put(key, json.dumps(asdict(drain)).encode(), lease)
