@@ -138,6 +138,7 @@ class Prompt:
     Attributes:
         title: The question.
         button: The label of the confirmation button.
+        dismiss: The label of the button that closes the dialog.
         text: A description of the effect.
         warning: The risk; also marks the button as dangerous.
         items: The affected objects.
@@ -150,6 +151,7 @@ class Prompt:
 
     title: str
     button: str
+    dismiss: str = "Cancel"
     text: str = ""
     warning: str = ""
     items: Sequence[str] = ()

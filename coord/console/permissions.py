@@ -35,7 +35,7 @@ class WriteAccess:
                 return self._to_prefix(b"coord/services/%s/!drain/" % quoted)
             case "pause-queue" | "resume-queue":
                 return self.to_keys([b"coord/queues/%s/gate" % quoted])
-            case "retry" | "purge":
+            case "retry" | "cancel" | "purge":
                 return self._to_prefix(b"coord/queues/%s/" % quoted)
             case "pause-job" | "resume-job" | "run-job":
                 return self._to_prefix(b"coord/every/%s/control/" % quoted)

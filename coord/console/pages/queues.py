@@ -177,6 +177,29 @@ async def _dead_ids(queue: aio.Queue) -> list[str]:
             return [job_id for _, _, job_id in sorted(jobs)]
 
 
+async def _confirm_cancel(page: PageRequest) -> Prompt:
+    name = page.text("name")
+    job_id = page.text("id")
+    return Prompt(
+        title=f"Cancel job {clip(job_id)}?",
+        button="Cancel job",
+        dismiss="Keep job",
+        text=f"The job is deleted from {clip(name)} and is never delivered again. Other jobs are not affected.",
+        warning="This cannot be undone. A handler that is running may continue until it notices.",
+        command=Command("queue cancel", [name, job_id]),
+    )
+
+
+async def _cancel(page: PageRequest) -> str:
+    name = page.text("name")
+    job_id = page.text("id")
+
+    cancelled = await page.client.queue(name).cancel(job_id, timeout=60)
+    if not cancelled:
+        raise UsageError("the job has already ended, or is dead")
+    return f"Cancelled job {clip(job_id)} of {clip(name)}"
+
+
 async def _confirm_purge(page: PageRequest) -> Prompt:
     name = page.text("name")
     depth = await page.client.queue(name).depth()
@@ -206,6 +229,7 @@ async def _purge(page: PageRequest) -> str:
 VIEWS = {"queues": queues, "queue": queue, "queue-job": queue_job, "job": job}
 ACTIONS = {
     "retry": Action(_confirm_retry, _retry),
+    "cancel": Action(_confirm_cancel, _cancel),
     "purge": Action(_confirm_purge, _purge),
     "pause-queue": _simple(
         "queue",

@@ -66,6 +66,7 @@ def test_logins_are_logged_and_limited_and_lead_only_to_own_pages(store, caplog)
 def test_users_see_only_the_buttons_that_they_may_use(store):
     for name in ("mail", "orders"):
         add_dead_job(store, name, "item", "reason")
+        store.queue(name).put("can be cancelled")
     store.config("/app/").update_stored({"level": "1"})
     store.periodic_job("backup").pause()
     contend(store, lease := store.lease.grant(600).id, "ledger", "host", 1)
@@ -76,6 +77,7 @@ def test_users_see_only_the_buttons_that_they_may_use(store):
         for user in ("root", "ana"):
             log_in(browser, user)
             assert "actions/retry" in loaded(browser, "queue?name=mail")
+            assert "actions/cancel" in loaded(browser, "queue?name=mail")
             for path in paths:
                 assert ("data-action" in loaded(browser, path)) == (user == "root"), path
 

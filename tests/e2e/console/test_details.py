@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 import coord
+from coord.errors import JobLost
 from tests.e2e.console.support import add_dead_job
 from tests.e2e.console.test_http import hidden_fields, loaded, mounted
 from tests.support.stored_jobs import store_jobs
@@ -42,14 +43,39 @@ def test_a_job_has_a_page_with_its_payload_and_failures(store):
         until(lambda: "not in the queue" in loaded(browser, f"queue-job?name=mail&id={dead.id}"), "the job is gone")
 
 
+def test_a_running_job_shows_its_process_and_any_unfinished_job_can_be_cancelled(store):
+    mail = store.queue("mail")
+    running, ready, kept = mail.put_many(["running", "ready", "kept"])
+    delayed = mail.put("delayed", delay="1h")
+    job = mail.take()
+
+    with mounted(store) as browser:
+        page = loaded(browser, "queue?name=mail")
+        for text in (section(page, "In progress"), follow(browser, page, running)):
+            assert re.search(rf"\(pid {os.getpid()}\).*>\d+ s</time>", text, re.DOTALL)
+
+        for job_id in (running, ready, delayed):
+            action = html.unescape(re.findall(f'data-action="/ops/(actions/cancel[^"]*{job_id})"', page)[0])
+            form = hidden_fields(loaded(browser, action))
+            assert mail.job(job_id) is not None, "the dialog changes nothing"
+
+            browser.post("actions/cancel", data=form).raise_for_status()
+            assert mail.job(job_id) is None
+            assert "already ended" in browser.post("actions/cancel", data=form).text
+
+    assert [waiting.id for waiting in mail.waiting().jobs] == [kept]
+    with pytest.raises(JobLost):
+        job.ack()
+
+
 def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
     waiting = [store.queue("mail").put("soon") for _ in range(21)]
     delayed = store.queue("mail").put("later", delay="1h")
     with mounted(store) as browser:
         first = loaded(browser, "queue?name=mail")
         second = follow(browser, first, "Next page")
-    assert re.findall(r'id=([\w-]+)"', section(first, "Ready") + section(second, "Ready")) == waiting
-    assert re.findall(r'id=([\w-]+)"', section(first, "Delayed")) == [delayed]
+    assert re.findall(r'id=([\w-]+)">[\w-]+</a>', section(first, "Ready") + section(second, "Ready")) == waiting
+    assert re.findall(r'id=([\w-]+)">[\w-]+</a>', section(first, "Delayed")) == [delayed]
 
 
 def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):

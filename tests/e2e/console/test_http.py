@@ -337,6 +337,8 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
         run_command_of("retry?name=--key")
         run_command_of("pause-queue?name=--key")
         assert (team.queue("--key").depth().queued, team.queue("--key").is_paused()) == (1, True)
+        run_command_of(f"cancel?name=--key&id={team.queue('--key').waiting().jobs[0].id}")
+        assert not team.queue("--key").depth().queued
         run_command_of("drain?name=-h&instance=-i")
         assert [drain.instance for drain in team.drains("-h").list()] == ["-i"]
         run_command_of("save-field?name=/app/&field=--user&value=-1")
