@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import sys
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
@@ -14,7 +14,11 @@ from coord.cli import output, processes
 from coord.cli.health_checks import health_check
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Command
+from coord.recipes.registry.instance import service_prefix
 from coord.recipes.registry.layouts import Layout
+
+if TYPE_CHECKING:
+    from coord import Client
 
 
 @click.command(cls=Command, example="coord register orders 127.0.0.1:8080 --zone a -- echo registered")
@@ -96,13 +100,24 @@ def services(options: Options, service: str, follow: bool) -> None:
         return
 
     instances = client.instances(service)
+    owners = _owners(client, service)
+    listed = [(instance, owners.get(instance.key, "")) for instance in instances]
+
     if options.json:
-        output.as_json({"instances": [_document(instance) for instance in instances]})
+        output.as_json({"instances": [_document(instance) | {"process": process} for instance, process in listed]})
     else:
-        output.table(("SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "METADATA"), map(_row, instances))
+        columns = ("SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "PROCESS", "METADATA")
+        output.table(columns, (_row(instance, process) for instance, process in listed))
 
 
-def _row(instance: Any) -> tuple[str, ...]:
+def _owners(client: Client, service: str) -> dict[bytes, str]:
+    """Describe the process behind each instance, by key, as far as the process keys name it."""
+    by_lease = client.processes()
+    items = client.range(service_prefix(service), prefix=True).items  # a keys-only read has no leases since etcd 3.7
+    return {item.key: str(by_lease[item.lease]) for item in items if item.lease in by_lease}
+
+
+def _row(instance: Any, process: str) -> tuple[str, ...]:
     state = instance.state
     if instance.drained:
         state += ",drained"
@@ -110,7 +125,8 @@ def _row(instance: Any) -> tuple[str, ...]:
         state += ",superseded"
 
     metadata = " ".join(f"{name}={value}" for name, value in instance.metadata.items())
-    return instance.service, instance.id, instance.address, state, instance.zone, str(instance.weight), metadata
+    weight = str(instance.weight)
+    return instance.service, instance.id, instance.address, state, instance.zone, weight, process, metadata
 
 
 def _follow(as_json: bool, view: Any) -> None:

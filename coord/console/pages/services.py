@@ -6,13 +6,16 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 from coord import Instance
 from coord.console.account import Account
 from coord.console.commands import Command
+from coord.console.feed import SERVICES
 from coord.console.masking import address, clip
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import UsageError
+from coord.types import ProcessInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,20 @@ async def _summaries(account: Account) -> dict[str, ServiceSummary] | None:
     return await account.cache.get("instances", lambda: asyncio.to_thread(read), account.feed.version(b"services"))
 
 
+async def _owners(account: Account, service: str) -> dict[bytes, ProcessInfo]:
+    """Return the process behind each instance of a service, by key, as far as the process keys name it."""
+
+    def read_leases() -> dict[bytes, int]:
+        prefix = SERVICES + quote(service, safe="").encode() + b"/"
+        result = account.blocking_client.range(prefix, prefix=True)  # a keys-only read has no leases since etcd 3.7
+        return {item.key: item.lease for item in result.items}
+
+    version = account.feed.version(b"services")
+    leases = await account.cache.get(("leases", service), lambda: asyncio.to_thread(read_leases), version)
+    processes = await account.processes()
+    return {key: processes[lease] for key, lease in (leases or {}).items() if lease in processes}
+
+
 async def services(page: PageRequest) -> dict[str, Any]:
     """List the services, those with unavailable instances first."""
     summaries = await _summaries(page.account)
@@ -70,22 +87,24 @@ async def service(page: PageRequest) -> dict[str, Any]:
     name = page.text("name")
     drains = await page.client.drains(name).list()
     summaries = await _summaries(page.account)
+    owners = await _owners(page.account, name)
+
+    def matches(instance: Instance) -> bool:
+        process = str(owners.get(instance.key, ""))
+        return page.matches(instance.id, address(instance.address), instance.zone, state_of(instance), process)
 
     instances = []
     if summaries and name in summaries:
         instances = summaries[name].instances
     if page.text("q"):
-        instances = [
-            instance
-            for instance in instances
-            if page.matches(instance.id, address(instance.address), instance.zone, state_of(instance))
-        ]
+        instances = [instance for instance in instances if matches(instance)]
 
     departures = [departure for departure in page.account.feed.departures if departure.service == name]
     return {
         "instances": None if summaries is None else page.paginate(instances),
         "drains": page.paginate(drains, "drains", size=10),
         "departures": page.paginate(departures, "left", size=10),
+        "owners": owners,
         "state_of": state_of,
     }
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
 from collections.abc import Callable
 
 import pytest
@@ -54,7 +56,7 @@ def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., Se
 # --- the command
 
 
-def test_the_command_shows_unhealthy_instances(
+def test_the_command_shows_unhealthy_instances_and_their_processes(
     client: coord.Client, server: ServerProcess, prefix: bytes, capfd: pytest.CaptureFixture[str]
 ) -> None:
     def services(*words: str) -> str:
@@ -65,10 +67,19 @@ def test_the_command_shows_unhealthy_instances(
 
     client.register("orders", "a:1", id="a", zone="z", metadata={"v": "3"}).open()
     client.register("orders", "b:1", id="b", check=lambda: False).open()
+    client.put("coord/services/orders/c", '{"address":"c:1"}')  # no process key names its owner
+    until(client.processes, "the process key is written")
+
+    process = f"{socket.gethostname()} (pid {os.getpid()})"
     assert [line.split() for line in services("orders").splitlines()] == [
-        ["SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "METADATA"],
-        ["orders", "a", "a:1", "up", "z", "1", "v=3"],
-        ["orders", "b", "b:1", "unhealthy", "1"],
+        ["SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "PROCESS", "METADATA"],
+        ["orders", "a", "a:1", "up", "z", "1", *process.split(), "v=3"],
+        ["orders", "b", "b:1", "unhealthy", "1", *process.split()],
+        ["orders", "c", "c:1", "up", "1"],
     ]
     found = json.loads(services("-w", "json"))["instances"]
-    assert [(each["id"], each["state"]) for each in found] == [("a", "up"), ("b", "unhealthy")]
+    assert [(each["id"], each["state"], each["process"]) for each in found] == [
+        ("a", "up", process),
+        ("b", "unhealthy", process),
+        ("c", "up", ""),
+    ]

@@ -101,3 +101,15 @@ def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):
     ):
         store.put("/app/workers", "eight")
         until(lambda: states() == [("strict", "rejected"), ("lenient", "applied")], "both processes have reported")
+
+
+def test_an_instance_shows_its_process_and_is_found_by_it(store):
+    process = f"(pid {os.getpid()})"
+    store.put("coord/services/orders/anonymous", '{"address":"b:1"}')
+
+    with store.register("orders", "a:1"), mounted(store) as browser:
+        until(lambda: process in loaded(browser, "service?name=orders"), "the process is shown")
+        assert loaded(browser, "service?name=orders").count(process) == 1
+
+        found = section(loaded(browser, f"service?name=orders&q=pid {os.getpid()}"), "Instances")
+        assert ("<b>a:1<" in found, "<b>b:1<" in found) == (True, False)
