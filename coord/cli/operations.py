@@ -42,6 +42,8 @@ def doctor(options: Options) -> None:
         output.as_json({"findings": [asdict(finding) for finding in findings]})
     elif not findings:
         output.line("No problems found.")
+        output.line("Checked: the servers, locks, queues, periodic jobs, configurations and registered instances.")
+        output.line("A service that has no registered instance cannot be checked.")
     else:
         for finding in findings:
             subject = f"{finding.kind} {finding.name}".strip()

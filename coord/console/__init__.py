@@ -16,6 +16,7 @@ The data of one user::
     account       the clients, the samples of the charts, and everything below
     feed          the watch of all keys that the user may read
     lock_index    the lock graph, which the watch keeps up to date
+    lost_services the services whose last instance the watch saw being lost
     cache         shares reads between tabs, and keeps slow ones from delaying pages
     replays       the histories that the user has opened
     past          the part of such a history that a page shows

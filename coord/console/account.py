@@ -111,7 +111,7 @@ class Account:
         return processes or {}
 
     async def _sample(self) -> None:
-        """Check the connection and record the values of the charts, until cancelled."""
+        """Check the connection and the lost services, and record the values of the charts, until cancelled."""
         while True:
             total_before = self.feed.total
             started = time.monotonic()
@@ -119,6 +119,7 @@ class Account:
             try:
                 await self._check_connection()
                 self._error = None
+                await self.feed.lost_services.check()
                 await self._sample_depths()
             except PermissionDenied:
                 self._error = None

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 from coord import aio
 from coord.console.cache import PATIENCE
 from coord.console.lock_index import LockIndex
+from coord.console.lost_services import LostServices
 from coord.console.masking import as_text, clip
 from coord.console.permissions import WriteAccess
 from coord.console.schemas import SCHEMAS, SchemaIndex
@@ -77,6 +78,7 @@ class Feed:
         self.schemas = SchemaIndex()
         self.tail: deque[TailEvent] = deque(maxlen=TAIL_LENGTH)
         self.departures: deque[Departure] = deque(maxlen=_MAX_DEPARTURES)
+        self.lost_services = LostServices(client)
 
         self.started = asyncio.Event()
         self.ranges: list[KeyRange] = [_EVERYTHING]
@@ -235,10 +237,24 @@ class Feed:
             self.locks.apply(event)
 
         is_instance = item.key.startswith(SERVICES) and b"/!" not in item.key  # "!" marks other keys, such as drains
-        if event.kind is EventKind.DELETE and is_instance:
-            service, _, instance = as_text(item.key[len(SERVICES) : _MAX_KEY]).partition("/")
-            clean = event.previous is not None and b'"state":"leaving"' in event.previous.value
-            self.departures.appendleft(Departure(service=unquote(service), id=clip(instance), time=now, clean=clean))
+        if is_instance:
+            self._record_instance(event, now)
+
+    def _record_instance(self, event: WatchEvent, now: float) -> None:
+        """Add an event of an instance's key to the departures and the lost services."""
+        quoted_service, _, instance = as_text(event.item.key[len(SERVICES) : _MAX_KEY]).partition("/")
+        service = unquote(quoted_service)
+
+        self.lost_services.forget(service)
+        if event.kind is not EventKind.DELETE:
+            return
+
+        stored = event.previous.value if event.previous else b""
+        clean = b'"state":"leaving"' in stored
+        self.departures.appendleft(Departure(service=service, id=clip(instance), time=now, clean=clean))
+
+        if now and not clean:  # an event of the backfill may be of any age
+            self.lost_services.add(service, instance, stored, now)
 
 
 def _first_error(group: ExceptionGroup[CoordError]) -> CoordError | None:

@@ -1,14 +1,19 @@
-"""Overview: the findings of `doctor`, totals, and locks with waiters."""
+"""Overview: the findings of `doctor`, lost services, totals, and locks with waiters."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+import time
+from typing import Any, Final
 
 from coord.console.account import Account
+from coord.console.formatting import duration
+from coord.console.lost_services import Loss
 from coord.console.page import PageRequest
 from coord.errors import PermissionDenied
 from coord.types import Finding, Inventory
+
+_SEVERITIES: Final = ("error", "warning", "info")
 
 
 async def overview(page: PageRequest) -> dict[str, Any]:
@@ -39,7 +44,7 @@ async def counts(account: Account) -> dict[str, int]:
 
 
 async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | None]:
-    """Return the findings of `doctor` and the names of all objects. Each is None if it is not available."""
+    """Return the findings and the names of all objects. Each is None if it is not available."""
 
     async def inventory() -> Inventory | None:
         try:
@@ -56,8 +61,25 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
         return None, await inventory()
 
     # Busy clusters change constantly, so the checks run at most once per tick and after each action.
-    findings = account.cache.get("doctor", doctor, account.ticks)
-    return await asyncio.gather(findings, inventory())
+    findings, names = await asyncio.gather(account.cache.get("doctor", doctor, account.ticks), inventory())
+    if findings is None:
+        return None, names
+
+    lost = [_finding_for(loss) for loss in account.feed.lost_services.confirmed.values()]
+    return sorted([*lost, *findings], key=lambda finding: _SEVERITIES.index(finding.severity)), names
+
+
+def _finding_for(loss: Loss) -> Finding:
+    """Describe a lost service. Its process may have crashed, hung or lost its connection, so no cause is given."""
+    elapsed = duration(time.time() - loss.time)
+    return Finding(
+        severity="warning",
+        check="availability",
+        kind="service",
+        name=loss.instance.service,
+        message=f"no instance is registered; the last registration ended {elapsed} ago without deregistering",
+        advice="Check its processes. If this is intended, drain the service. `coord doctor` cannot see this problem.",
+    )
 
 
 VIEWS = {"": overview}

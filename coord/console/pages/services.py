@@ -12,6 +12,7 @@ from coord import Instance
 from coord.console.account import Account
 from coord.console.commands import Command
 from coord.console.feed import SERVICES
+from coord.console.lost_services import Loss
 from coord.console.masking import address, clip
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import UsageError
@@ -20,11 +21,15 @@ from coord.types import ProcessInfo
 
 @dataclass(frozen=True, slots=True)
 class ServiceSummary:
-    """The instances of a service, unavailable ones first, and their number in each state."""
+    """The instances of a service, unavailable ones first, and their number in each state.
+
+    A service without instances is listed only if it has a `loss`.
+    """
 
     name: str
     instances: list[Instance]
     states: Counter[str]
+    loss: Loss | None = None
 
 
 def state_of(instance: Instance) -> str:
@@ -70,14 +75,20 @@ async def _owners(account: Account, service: str) -> dict[bytes, ProcessInfo]:
 
 
 async def services(page: PageRequest) -> dict[str, Any]:
-    """List the services, those with unavailable instances first."""
+    """List the services, beginning with lost ones and those with unavailable instances."""
     summaries = await _summaries(page.account)
     matching = [summary for summary in (summaries or {}).values() if page.matches(summary.name)]
     matching.sort(key=lambda summary: (summary.states["up"] == len(summary.instances), summary.name))
 
+    lost = [
+        ServiceSummary(name=name, instances=[], states=Counter(), loss=loss)
+        for name, loss in page.account.feed.lost_services.confirmed.items()
+        if page.matches(name) and name not in (summaries or {})
+    ]
+
     departures = [departure for departure in page.account.feed.departures if page.matches(departure.service)]
     return {
-        "services": None if summaries is None else page.paginate(matching),
+        "services": None if summaries is None else page.paginate([*lost, *matching]),
         "departures": page.paginate(departures, "left", size=10),
     }
 

@@ -22,6 +22,52 @@ def test_pages_name_their_namespace_and_the_overview_names_the_others(fresh_serv
             assert ">shop/<" in loaded(browser, "locks")
 
 
+def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fresh_server, monkeypatch):
+    def start(service: str, instance: str = "a") -> int:
+        lease = store.lease.grant(600).id
+        store.put(f"coord/services/{service}/{instance}", f'{{"address":"{instance}:1"}}', lease=lease)
+        return lease
+
+    def crash(service: str) -> None:
+        store.lease.revoke(start(service))
+
+    def wait_until_reported(*services: str) -> None:
+        def reported() -> bool:
+            problems = re.findall(r"<b>Service (\w+)</b>", loaded(browser, ""))
+            listed = re.findall(r'name=(\w+)">(?:(?!<tr>).)*last instance lost', loaded(browser, "services"), re.DOTALL)
+            return problems == listed == list(services)
+
+        until(reported, f"exactly {services} are reported")
+
+    monkeypatch.setattr("coord.console.account.SAMPLE_INTERVAL", 0.2)
+    with coord.connect(fresh_server().endpoint) as store:
+        crash("earlier")
+        with mounted(store) as browser:
+            loaded(browser, "")
+
+            start("survives", "b")
+            crash("survives")
+
+            with store.register("deregisters", "b:1"):
+                crash("deregisters")
+
+            store.drains("drained").add("a:1", reason="retired")
+            crash("drained")
+
+            # Losses are checked in order, so these come last.
+            for service in ("returns", "dismissed", "expires"):
+                crash(service)
+            wait_until_reported("returns", "dismissed", "expires")
+            assert not [finding for finding in store.doctor(timeout=PATIENCE) if finding.kind == "service"]
+
+            with store.register("returns", "a:1"):
+                store.drains("dismissed").add(reason="retired")
+            wait_until_reported("expires")
+
+            monkeypatch.setattr("coord.console.lost_services.REMEMBERED_SECONDS", 0)
+            wait_until_reported()
+
+
 @pytest.mark.slow
 def test_without_a_quorum_the_members_are_listed_and_pages_are_stale():
     def responses(browser) -> list[str]:

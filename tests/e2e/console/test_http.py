@@ -251,7 +251,7 @@ def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, mo
         for path in ("", "locks", "lock?name=ledger", "job?name=backup", "cluster"):
             text = browser.get(path).text
             assert "Still scanning" in text, path
-            assert not re.search("Break|All checks passed", text), path
+            assert not re.search("Break|no problems found", text), path
 
 
 def test_the_tree_counts_and_pages_folders_of_any_size(store):
