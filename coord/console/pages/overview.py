@@ -78,7 +78,7 @@ def _finding_for(loss: Loss) -> Finding:
         kind="service",
         name=loss.instance.service,
         message=f"no instance is registered; the last registration ended {elapsed} ago without deregistering",
-        advice="Check its processes. If this is intended, drain the service. `coord doctor` cannot see this problem.",
+        advice="Check that its processes run and can reach the cluster. `coord doctor` cannot see this problem.",
     )
 
 
