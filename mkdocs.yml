@@ -182,6 +182,7 @@ nav:
           - reference/api/events.md
           - reference/api/testing.md
           - reference/api/integrations.md
+      - reference/failover.md
       - reference/lock-behavior.md
       - reference/callbacks.md
       - reference/registry.md

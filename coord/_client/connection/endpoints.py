@@ -15,14 +15,18 @@ from coord._core.backoff import exponential_delay
 REST_FIRST: Final = 0.5
 """Seconds to avoid an endpoint after its first failure, roughly the time a member takes to restart."""
 
-REST_LIMIT: Final = 30.0
-"""Maximum number of seconds to avoid an endpoint."""
+REST_LIMIT: Final = 1.0
+"""Maximum number of seconds to avoid an endpoint that has failed. A client does not notice that a member it is not
+using has recovered, so a long rest would keep it from that member when the one in use fails."""
 
 REST_SILENT: Final = 5.0
 """Minimum number of seconds to avoid a silent endpoint. Unlike a refused connection, each further try takes time."""
 
 SEARCH_INTERVAL: Final = 0.5
 """Seconds between searches for a member that responds, so that a slow cluster is not flooded with connections."""
+
+SEARCH_INTERVAL_LIMIT: Final = 2.0
+"""That interval grows to this many seconds while the searches continue."""
 
 
 @dataclass(slots=True)
@@ -38,7 +42,7 @@ class Endpoints:
 
     The first choice is random, to spread clients across the members. A client then sticks to its endpoint as long as it
     responds, because connections are expensive and a member that just responded knows the latest revision. A failed
-    endpoint is avoided with exponential backoff, unless it is the only one.
+    endpoint is avoided for a moment, and a silent one for longer, unless it is the only one.
 
     Attributes:
         all: Every endpoint, in the order given.
@@ -52,6 +56,7 @@ class Endpoints:
         self._rests = {endpoint: _Rest() for endpoint in endpoints}
         self._candidates = rng.sample(self.all, len(self.all))  # least recently tried first
         self._next_search = -math.inf
+        self._searching_since = 0.0
         self._switched = (self.all[0], -math.inf)  # the endpoint and the time of the last `switch`
         self._lock = threading.RLock()  # reentrant: a signal handler may make a call while the lock is held
 
@@ -105,7 +110,12 @@ class Endpoints:
             ]
             if now < self._next_search or not usable:
                 return None
-            self._next_search = now + SEARCH_INTERVAL
+
+            # While searches follow each other, each interval is as long as all earlier ones together.
+            if now > self._next_search + SEARCH_INTERVAL_LIMIT:
+                self._searching_since = now
+            interval = max(now - self._searching_since, SEARCH_INTERVAL)
+            self._next_search = now + min(interval, SEARCH_INTERVAL_LIMIT)
 
             # Prefer the current endpoint. The chosen one moves to the end, so that the others get their turn.
             chosen = next((endpoint for endpoint in usable if endpoint == self.current), usable[0])

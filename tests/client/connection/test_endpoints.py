@@ -66,6 +66,26 @@ def test_rest_doubles_up_to_a_limit_and_success_forgets() -> None:
     assert known._rests[A].until - now <= REST_FIRST
 
 
+def test_after_a_long_outage_only_a_silent_one_rests_for_more_than_a_second() -> None:
+    known = made()
+    for now in range(60):
+        for endpoint in (A, B, C):
+            known.failed(endpoint, now)
+    known.silent(C, 59)
+    known.failed(C, 59)
+    known.worked(A)
+
+    # A call pauses for up to a second between its attempts, so it reaches B within two.
+    assert known.others(A, 60, avoid={C})
+    assert not known.others(A, 63, avoid={B})
+
+
+def test_searches_back_off_and_start_over() -> None:
+    known = made(A, B)
+    times = [step / 4 for step in (*range(28), *range(80, 84))]
+    assert [now for now in times if known.candidate(now, {A})] == [0, 0.5, 1, 2, 4, 6, 20, 20.5]
+
+
 def test_many_calls_that_fail_together_are_one_failure() -> None:
     known = made(A, B)
     for _ in range(20):

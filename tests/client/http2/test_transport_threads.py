@@ -7,6 +7,7 @@ import errno
 import gc
 import os
 import signal
+import socket
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -17,7 +18,7 @@ import pytest
 
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing, transport_threads
-from coord._client.http2.exchange import TransportError
+from coord._client.http2.exchange import Exchange, TransportError
 from coord._client.http2.transport_threads import Pool, PooledConnection
 from coord._client.http2.waker import Waker
 from coord._core import fork, waiting
@@ -270,14 +271,26 @@ def test_a_server_that_is_slow_and_lives(server: Answering, calls: Pool, monkeyp
 
 
 def test_a_server_that_is_gone_without_a_word(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
-    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
-    monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     call(calls)
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.05)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(waiting, "MAX_SLEEP", 1000)  # the keepalive itself must end the poll
     server.deaf = True
     with pytest.raises(TransportError, match="stopped responding") as caught:
         call(calls, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
+
+
+def test_a_server_that_takes_no_more_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.05)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(waiting, "MAX_SLEEP", 1000)
+    connection = PooledConnection(Exchange())
+    connection._socket, server = socket.socketpair()
+    connection._socket.settimeout(0)
+
+    with server, contextlib.closing(connection), pytest.raises(TransportError, match="stopped responding"):
+        connection.send(bytes(1 << 24), now() + 20)
 
 
 def test_closing_ends_what_waits(server: Answering, calls: Pool) -> None:

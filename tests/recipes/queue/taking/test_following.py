@@ -10,6 +10,7 @@ import pytest
 from coord import Queue
 from coord._core.coroutines import run_blocking
 from coord._core.waiting import Listeners
+from coord._core.watch_spec import HEARTBEAT_SECONDS
 from coord._wire.statuses import FUTURE_REVISION
 from coord.errors import RequestRefused
 from coord.ops import Get, Put, Txn
@@ -151,6 +152,37 @@ def test_an_idle_worker_outlives_a_stalled_watch(sandbox: Sandbox, worker: Worke
     worker.client.while_waiting += [worker.stall, lambda: worker.other.put("x")]
     assert worker.run() == ["x"]
     assert 45 <= sandbox.clock.now() - start <= 77
+
+
+@pytest.mark.parametrize("first", [True, False])
+@pytest.mark.parametrize(("heartbeats", "reads"), [(True, 1), (False, 4)])
+def test_an_idle_worker_reads_once_per_missed_heartbeat(
+    sandbox: Sandbox, worker: Worker, first: bool, heartbeats: bool, reads: int
+) -> None:
+    clock = sandbox.clock
+    start = clock.now()
+
+    def lag() -> float:
+        idle = clock.now() - start
+        return idle % HEARTBEAT_SECONDS if heartbeats else idle
+
+    def put_job_late() -> None:
+        if clock.now() - start < 25:
+            worker.client.while_waiting.append(put_job_late)
+            clock.advance(0.5)
+        else:
+            worker.other.put("x")
+
+    if not first:
+        add_stuck_waiter(sandbox)
+    worker.client.hub.lag = lag
+    if not heartbeats:
+        worker.client.while_waiting.append(worker.stall)
+    worker.client.while_waiting.append(put_job_late)
+
+    assert worker.run() == ["x"]
+    assert clock.now() - start <= 36
+    assert worker.reads == reads
 
 
 def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, worker: Worker) -> None:

@@ -1,0 +1,85 @@
+"""When the checks of slow calls are sent, and which of their responses count."""
+
+from __future__ import annotations
+
+import itertools
+import math
+
+import pytest
+
+from coord._client.http2 import checks
+from coord._client.http2.exchange import UnaryCall
+from coord._wire.statuses import NO_LEADER
+
+STEP = 0.25
+
+
+class Member:
+    """Receives the requests of a check, on a clock that advances only in `wait`."""
+
+    def __init__(self) -> None:
+        self.check = checks.SharedCheck(STEP)
+        self.now = 0.0
+        self.response: bytes | None = b""
+        self.requests: dict[float, UnaryCall] = {}
+
+    def wait(self, seconds: float, *, calls: int = 1) -> list[float]:
+        """Let calls begin and wait. Return how long they had waited at each check."""
+        began = self.now
+        sent: list[float] = []
+
+        def send() -> UnaryCall:
+            sent.append(self.now - began)
+            self.requests[self.now] = UnaryCall(self.response)
+            return self.requests[self.now]
+
+        for _ in range(math.floor(seconds / STEP)):
+            self.now += STEP
+            for _ in range(calls):
+                self.check.send_if_due(began, send)
+        return sent
+
+
+@pytest.fixture
+def member(monkeypatch: pytest.MonkeyPatch) -> Member:
+    made = Member()
+    monkeypatch.setattr(checks, "now", lambda: made.now)
+    return made
+
+
+@pytest.mark.parametrize("calls", [1, 100])
+def test_intervals_grow_to_two_seconds_however_many_calls_wait(member: Member, calls: int) -> None:
+    sent = member.wait(30, calls=calls)
+    intervals = [later - earlier for earlier, later in itertools.pairwise(sent)]
+
+    assert sent[:6] == [0.25, 0.5, 0.75, 1.0, 1.25, 1.5]  # an election of etcd usually ends within these
+    assert intervals == sorted(intervals)
+    assert intervals[-5:] == [2.0] * 5
+
+
+def test_intervals_start_over_only_when_calls_are_no_longer_slow(member: Member) -> None:
+    for _ in range(12):
+        member.wait(1)
+    assert member.wait(1) == []
+
+    member.now += 1
+    assert member.wait(0.5) == [0.25, 0.5]
+
+
+def test_a_check_without_a_response_delays_the_next_by_two_seconds(member: Member) -> None:
+    member.response = None
+    assert member.wait(5) == [0.25, 2.25, 4.25]
+    assert member.check.is_unanswered(since=4, patience=0.75)
+    assert not member.check.is_unanswered(since=4, patience=1)
+    assert not member.check.is_unanswered(since=4.5, patience=0.25)
+
+
+def test_a_check_says_nothing_about_a_call_that_began_after_it(member: Member) -> None:
+    member.response = None
+    member.wait(0.25)
+    assert member.check.answer(since=0) is None
+
+    member.requests[0.25].answer = NO_LEADER
+    member.wait(0.25)  # the next check must not hide the response from calls that have not seen it yet
+    assert member.check.answer(since=0) == NO_LEADER
+    assert member.check.answer(since=0.3) is None
