@@ -8,14 +8,30 @@ import time
 
 from benchmarks import page, results
 from benchmarks.measuring import Run
-from benchmarks.suites import failover, gaps, growth, locks, memory, overload, profile, queues, recipes, scale, server
+from benchmarks.suites import (
+    clients,
+    contention,
+    failover,
+    gaps,
+    growth,
+    locks,
+    memory,
+    overload,
+    profile,
+    queues,
+    recipes,
+    scale,
+    server,
+)
 
 SUITES = {
     "server": server,
     "locks": locks,
+    "contention": contention,
     "overload": overload,
     "recipes": recipes,
     "queues": queues,
+    "clients": clients,
     "failover": failover,
     "gaps": gaps,
     "scale": scale,
@@ -26,7 +42,7 @@ SUITES = {
 
 
 def parse_arguments() -> argparse.Namespace:
-    summaries = (f"  {name:10}{(suite.__doc__ or '').splitlines()[0]}" for name, suite in SUITES.items())
+    summaries = (f"  {name:12}{(suite.__doc__ or '').splitlines()[0]}" for name, suite in SUITES.items())
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,

@@ -33,6 +33,10 @@ class Figure(NamedTuple):
 Sample = Mapping[Figure, float]
 
 
+class Stalled(Exception):
+    """A subject stopped making progress. This is a result of the measurement, not a failure of the benchmark."""
+
+
 @dataclass
 class Run:
     """The settings and the results of one suite.
@@ -41,6 +45,7 @@ class Run:
         rounds: Overrides the number of rounds of every comparison.
         quick: Whether to use small workloads, which only show that the suite works.
         samples: The value in each round, by figure and subject.
+        stalls: The measurements that stalled, once for each round in which they did.
     """
 
     rounds: int | None = None
@@ -48,6 +53,7 @@ class Run:
     samples: dict[Figure, dict[str, list[float]]] = field(default_factory=dict)
     versions: dict[str, str] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
+    stalls: list[str] = field(default_factory=list)
 
     def size(self, full: int) -> int:
         """Return the size of a workload, reduced to a tenth in a quick run."""
@@ -61,6 +67,9 @@ class Run:
         """Report and suppress an exception in the block."""
         try:
             yield
+        except Stalled as error:
+            self.stalls.append(what)
+            print(f"  STALLED {what}: {error}", flush=True)
         except (ServerMissing, GoMissing, ModuleNotFoundError) as error:
             self.failures.append(what)
             print(f"  SKIPPED {what}: {error}. docs/performance.md lists what to install.", flush=True)
@@ -78,7 +87,7 @@ class Run:
             for _ in range(self.round_count(rounds)):
                 for subject, measure in subjects.items():
                     what = f"{title}: {subject}"
-                    if self.failures.count(what) < MAX_FAILURES:
+                    if self.failures.count(what) + self.stalls.count(what) < MAX_FAILURES:
                         with self.attempt(what):
                             self.record(subject, measure())
 

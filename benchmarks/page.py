@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from benchmarks import etcd_clients
 from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, Suite, advantage, medians
 from tests.support.servers import ROOT
@@ -46,8 +47,7 @@ def server_rows(figures: dict[str, Series]) -> list[list[str]]:
 def subject_rows(figures: dict[str, Series]) -> list[list[str]]:
     """Return a row for each subject, with a column for each figure."""
     return [["", *(f"{label} ({series['unit']})" for label, series in figures.items())]] + [
-        [subject, *(value(series, subject) for series in figures.values())]
-        for subject in next(iter(figures.values()))["rounds"]
+        [subject, *(value(series, subject) for series in figures.values())] for subject in subjects(figures)
     ]
 
 
@@ -58,16 +58,39 @@ def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
     return [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
 
 
+def client_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each client. Every figure is followed by its ratio to coord's client of the same kind."""
+    header = [""]
+    for label, series in figures.items():
+        header += [f"{label} ({series['unit']})", "ratio"]
+
+    rows = [header]
+    for client in subjects(figures):
+        ours = "coord.aio" if client in etcd_clients.ASYNCIO else "coord"
+        row = [client]
+        for series in figures.values():
+            row += [value(series, client), ratio(series, client, subject=ours)]
+        rows.append(row)
+    return rows
+
+
 ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "server": server_rows,
     "locks": lock_rows,
     "recipes": partial(versus_rows, other="PostgreSQL"),
+    "contention": subject_rows,
+    "clients": client_rows,
     "overload": subject_rows,
     "profile": subject_rows,
     "queues": subject_rows,
     "gaps": subject_rows,
     "growth": subject_rows,
 }
+
+
+def subjects(figures: dict[str, Series]) -> list[str]:
+    """Return every subject that has a value for any figure."""
+    return list(dict.fromkeys(subject for series in figures.values() for subject in series["rounds"]))
 
 
 def value(series: Series, subject: str) -> str:
@@ -89,6 +112,8 @@ def caption(suite: Suite) -> str:
     sentences = [f"Measured on {suite['date']} ({suite['machine']}) with {versions}."]
     if suite["failures"]:
         sentences.append(f"These measurements failed at least once: {'; '.join(dict.fromkeys(suite['failures']))}.")
+    if stalls := suite.get("stalls"):
+        sentences.append(f"These measurements **stalled** at least once: {'; '.join(dict.fromkeys(stalls))}.")
     if suite["quick"]:
         sentences.append("**This was a quick run with small workloads. Its figures are not representative.**")
     return "\n".join(sentences)

@@ -8,12 +8,13 @@ import os
 import platform
 import statistics
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import psutil
 
 import coord
 from benchmarks.measuring import Run
+from tests.support.servers import ROOT
 
 PATH = Path(__file__).with_name("results.json")
 
@@ -30,6 +31,7 @@ class Suite(TypedDict):
     versions: dict[str, str]
     quick: bool
     failures: list[str]
+    stalls: NotRequired[list[str]]
     figures: dict[str, Series]
 
 
@@ -55,12 +57,21 @@ def save(name: str, run: Run) -> None:
     suite = Suite(
         date=datetime.date.today().isoformat(),
         machine=f"{platform.system()} on {platform.machine()}, {os.cpu_count()} cores, {memory:.0f} GiB",
-        versions={"coord": coord.__version__, "Python": platform.python_version(), **run.versions},
+        versions={"coord": coord_version(), "Python": platform.python_version(), **run.versions},
         quick=run.quick,
         failures=run.failures,
+        stalls=run.stalls,
         figures=figures,
     )
     PATH.write_text(json.dumps(load() | {name: suite}, indent=1) + "\n", encoding="utf-8")
+
+
+def coord_version() -> str:
+    """Return the version of the checkout. `coord.__version__` keeps naming the last release until the next one."""
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    if "## Unreleased" in changelog:
+        return f"{coord.__version__}+dev"
+    return coord.__version__
 
 
 def medians(series: Series) -> dict[str, float]:

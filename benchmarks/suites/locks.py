@@ -71,8 +71,13 @@ def cycle(lock: Lock, count: int) -> Sample:
 
 
 def contest(name: str, address: str) -> Sample:
+    return summarize(take_turns(name, address, contenders=CONTENDERS, pause=PAUSE_SECONDS))
+
+
+def take_turns(name: str, address: str, *, contenders: int, pause: float) -> list[Turn]:
+    """Let processes compete for a lock. Each requests it again `pause` seconds after it has released it."""
     with ExitStack() as stack:
-        children = [stack.enter_context(Child(contend, name, address)) for _ in range(CONTENDERS)]
+        children = [stack.enter_context(Child(contend, name, address, pause)) for _ in range(contenders)]
         # The first acquisition of a client is slower, because it connects and may create a session.
         for child in children:
             child.send(0.0)
@@ -81,10 +86,10 @@ def contest(name: str, address: str) -> Sample:
         for child in children:
             child.send(deadline)
             time.sleep(0.002)  # simultaneous requests have no defined order
-        return summarize([turn for child in children for turn in child.receive()])
+        return [turn for child in children for turn in child.receive()]
 
 
-def contend(pipe: Connection, name: str, address: str) -> None:
+def contend(pipe: Connection, name: str, address: str, pause: float) -> None:
     """For each deadline received, acquire the lock repeatedly until then (at least once) and send the timestamps."""
     with RIVALS[name].connect(address) as lock:
         while True:
@@ -97,7 +102,7 @@ def contend(pipe: Connection, name: str, address: str) -> None:
                     time.sleep(HOLD_SECONDS)
                     released = time.monotonic()
                 turns.append(Turn(acquired, requested, released))
-                time.sleep(PAUSE_SECONDS)
+                time.sleep(pause)
             pipe.send(turns)
 
 
@@ -124,7 +129,7 @@ def kill_holders(run: Run, addresses: dict[str, str]) -> None:
             with run.attempt(f"killed holder: {name}"):
                 holder = stack.enter_context(Child(hold, name, address))
                 holder.receive()
-                waiter = stack.enter_context(Child(contend, name, address))
+                waiter = stack.enter_context(Child(contend, name, address, PAUSE_SECONDS))
                 waiter.send(0.0)
                 time.sleep(0.5)
                 waiting.append((name, waiter, time.monotonic()))

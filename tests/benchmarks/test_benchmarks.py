@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
 import coord
 from benchmarks import floor, page, results, sampler
 from benchmarks.__main__ import SUITES
 from benchmarks.measuring import MAX_FAILURES, Figure, Run
+from benchmarks.suites import clients
 from benchmarks.suites.locks import HANDOVER, IN_ORDER, LONGEST_WAIT, Turn, summarize
 from tests.support.servers import ROOT, running_cluster
 
@@ -31,6 +36,30 @@ def test_a_failing_subject_is_dropped_and_the_others_continue() -> None:
     run.compare("race", {"broken": lambda: {figure: 1 / 0}, "working": lambda: {figure: 3}}, rounds=5)
     assert run.samples == {figure: {"working": [3] * 5}}
     assert run.failures == ["race: broken"] * MAX_FAILURES
+
+
+def test_a_client_that_stalls_is_reported_on_the_page(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(clients, "STALL_SECONDS", 0.01)
+    monkeypatch.setattr(results, "PATH", tmp_path / "results.json")
+    results.PATH.write_text("{}", encoding="utf-8")
+    figure = clients.OPERATIONS["get"]
+    command = [sys.executable, "-c", "import sys; print('ready', flush=True); sys.stdin.read()"]
+
+    run = Run()
+    with closing(clients.ClientProcess(command, figure)) as silent:
+        run.compare("get", {"silent": silent.measure, "coord": lambda: {figure: 3}}, rounds=5)
+    assert run.stalls == ["get: silent"] * MAX_FAILURES
+    assert not run.failures
+
+    results.save("clients", run)
+    text = page.render("<!-- clients --><!-- /clients -->", results.load())
+    assert "**stalled** at least once: get: silent." in text
+
+
+def test_a_client_is_compared_with_our_client_of_the_same_kind() -> None:
+    rounds = {"coord": [1.0], "etcd3gw": [6.0], "coord.aio": [2.0], "aetcd": [6.0]}
+    _, *rows = page.client_rows({"get": results.Series(unit="ms", higher_is_better=False, rounds=rounds)})
+    assert [ratio for _, _, ratio in rows] == ["1.00", "6.00", "1.00", "3.00"]
 
 
 def test_a_turn_that_overtakes_a_waiter_is_out_of_order() -> None:
