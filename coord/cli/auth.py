@@ -41,6 +41,7 @@ def enable(options: Options) -> None:
     try:
         client.auth.enable()
     except RequestRefused as refused:
+        # The server requires the user root to have the role root. If only that is missing, grant it and try again.
         if refused.text != ROOT_ROLE_MISSING.text:
             raise
         _grant_root_role(client)
@@ -100,6 +101,7 @@ def add_user(options: Options, name: str, interactive: bool, new_user_password: 
 
 
 def _read_password(name: str, interactive: bool) -> str:
+    """Prompt for a password if that is allowed and there is a terminal. Otherwise read a line of standard input."""
     if interactive and sys.stdin.isatty():
         return str(click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=True, err=True))
     if password := sys.stdin.readline().rstrip("\r\n"):
@@ -125,6 +127,7 @@ def get_user(options: Options, name: str, detail: bool) -> None:
     if detail:
         permissions: dict[str, Sequence[Permission]] = {}
         for role_name in roles:
+            # The role root may do everything, whatever is stored for it. `_permissions` prints that.
             permissions[role_name] = () if role_name == "root" else client.auth.permissions(role_name)
         _permissions(options, permissions)
     else:
@@ -245,7 +248,7 @@ def _names(options: Options, kind: str, names: Sequence[str]) -> None:
 
 def _permissions(options: Options, roles: Mapping[str, Sequence[Permission]]) -> None:
     """Print the permissions of roles, one in each row."""
-    everything = [Permission(Access.READWRITE, EVERYTHING, EVERYTHING)]
+    everything = [Permission(Access.READWRITE, key=EVERYTHING, range_end=EVERYTHING)]
 
     rows = []
     for name, permissions in roles.items():

@@ -30,7 +30,7 @@ _PEM: Final = serialization.Encoding.PEM
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Replace a file atomically. Only this user can read it."""
+    """Create or replace a file atomically and durably. Only this user can read it."""
     make_private_directory(path.parent)
 
     partial = path.with_name(f"{path.name}.part")
@@ -44,7 +44,7 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def create_ca(ca: Path) -> None:
-    """Create a certificate authority."""
+    """Create the self-signed certificate of a certificate authority, and its key unless that exists."""
     key = _own_key(ca)
     subject = _name(f"coord {ca.name}")
     now = datetime.now(UTC)
@@ -68,7 +68,10 @@ def create_ca(ca: Path) -> None:
 
 
 def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) -> None:
-    """Create a client certificate. With `hosts`, it is also their server certificate. An existing key is kept."""
+    """Create a client certificate for `owner`, and a key unless it has one.
+
+    With `hosts`, the certificate is also valid for a server with these names or addresses.
+    """
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     extensions: list[x509.ExtensionType] = [
         x509.BasicConstraints(ca=False, path_length=None),

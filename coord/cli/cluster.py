@@ -139,6 +139,7 @@ def _connect(options: Options, cluster: ClusterFolder, avoid: Member | None = No
         endpoints = options.endpoints
         if "://" not in endpoints:
             endpoints = f"https://{endpoints}"
+    # A file:// URL contributes only its endpoints. The certificate is still root's.
     if endpoints.startswith(SCHEME):
         endpoints = UserFolder.read(endpoints).endpoints
 
@@ -199,12 +200,12 @@ def remove_member(options: Options, folder: Path, name: str, yes: bool) -> None:
 
     cluster = ClusterFolder.open(folder)
     members = cluster.members()
-    member = members.pop(name, None)
+    member = members.pop(name, None)  # None if only the running cluster has it, as after a removal from the files
     if not members:
         raise UsageError(f"{folder} must keep at least one member")
 
     try:
-        client = _connect(options, cluster, avoid=member)  # it may shut down before it responds
+        client = _connect(options, cluster, avoid=member)  # the removed member may shut down before it responds
         listed = client.members()
     except (CallTimeout, Unavailable) as error:
         if member is None:
@@ -303,7 +304,7 @@ def _report_exits(cluster: LocalCluster) -> None:
     """Report each member that exits. Returns when none is left."""
     running = list(cluster.members)
     while running:
-        Mailbox().wait(_POLL_SECONDS)
+        Mailbox().wait(_POLL_SECONDS)  # sleeps, since nothing is posted
         exited = [member for member in running if not member.running]
         for member in exited:
             running.remove(member)

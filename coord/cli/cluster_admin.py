@@ -48,7 +48,10 @@ def connect(endpoints: Sequence[str], tls: coord.Tls, timeout: float) -> coord.C
 
 
 def has_authentication(client: coord.Client) -> bool:
-    """Return whether authentication is enabled. etcd 3.4 only reveals whether it can be, which requires root."""
+    """Return whether authentication is enabled.
+
+    etcd 3.4 has no status call. There, return whether the user root exists, without which it cannot be enabled.
+    """
     try:
         return client.auth.status().enabled
     except Unsupported:
@@ -74,8 +77,10 @@ def add_user(client: coord.Client, name: str, prefix: str) -> None:
     # The command can be repeated, but must not take over a user or a role that has another purpose.
     if name in users and set(auth.user_roles(name)) - {name}:
         raise UsageError(f"the user {name} already exists with other roles")
-    if name in roles and set(auth.permissions(name)) - {Permission(Access.READWRITE, *span(prefix, prefix=True))}:
-        raise UsageError(f"the role {name} already exists with other permissions")
+    if name in roles:
+        expected = Permission(Access.READWRITE, *span(prefix, prefix=True))
+        if set(auth.permissions(name)) - {expected}:
+            raise UsageError(f"the role {name} already exists with other permissions")
 
     # Root and the new user each have a role of the same name.
     for user in ("root", name):

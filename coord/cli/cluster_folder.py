@@ -36,7 +36,7 @@ _IGNORE_FILE: Final = ".gitignore"
 _IGNORE_ALL: Final = b"# This folder contains private keys.\n*\n"
 _MIN_MEMBERS: Final = 2
 _PORTS_PER_MEMBER: Final = 3
-_MAX_PORT: Final = 65533
+_MAX_PORT: Final = 65533  # leaves room for the next two ports
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +55,13 @@ class Member:
         except ValueError as error:
             raise UsageError(f"a member must be NAME=HOST or NAME=HOST:PORT, not {text!r}: {error}") from error
 
+        # Others must be able to connect to the host, which rules out the addresses that mean "all interfaces".
         if url.host_is_ip:
             is_host = url.host not in ("0.0.0.0", "::")
         else:
             is_host = _HOST_NAME.fullmatch(url.host) is not None
+
+        # `address.parse` also accepts a list, credentials and a trailing slash. "%" begins the zone of an IPv6 address.
         if not is_host or set(host) & set(",@/%") or url.port > _MAX_PORT:
             raise UsageError(f"{host!r} must be a host name or IP address, with an optional port up to {_MAX_PORT}")
         return cls(name, url)
@@ -88,7 +91,10 @@ class Directories:
 
 
 class ClusterFolder:
-    """Reads and writes the folder. No method overwrites a key, and each can be repeated after an interruption."""
+    """Reads and writes the folder. No method overwrites a key.
+
+    A change to an existing folder can be repeated after an interruption.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -103,6 +109,7 @@ class ClusterFolder:
                 raise UsageError(f"{key} is missing; name the folder that `coord cluster init` created")
 
         folder = cls(path)
+        # A copy such as "a.bak" would count as another member or user. Its name gives it away.
         copies = [name for name in folder._names_with(_SERVER_FILE) if folder._load_server(name).get("name") != name]
         copies += [name for name in folder._names_with(SETTINGS_FILE) if not _NAME.fullmatch(name)]
         if copies:
@@ -196,7 +203,7 @@ class ClusterFolder:
             raise UsageError(f"{self.path} has no folder of a member to join")
 
         inheritance = Inheritance()
-        if members.get(member.name) != member:
+        if members.get(member.name) != member:  # if they are equal, this repeats an earlier call
             self._check_member(member)
             inheritance = self._write_added_member(member, list(members.values()), directories)
 
@@ -215,9 +222,12 @@ class ClusterFolder:
         for name in self._names_with(SETTINGS_FILE):
             user = self._read_client(name)
             endpoints = [url for url in user["endpoints"] if url != str(member.url)]
-            self._write_client(name, user | {"endpoints": endpoints or list(others.values())})
+            if not endpoints:  # the user knew only this member
+                endpoints = list(others.values())
+            self._write_client(name, user | {"endpoints": endpoints})
 
-        for file in ("tls.crt", "tls.key"):  # before server.yaml, without which a second attempt finds no member
+        # Delete the key first. Once server.yaml is gone, a second attempt finds no member and would leave it behind.
+        for file in ("tls.crt", "tls.key"):
             (self.path / member.name / file).unlink(missing_ok=True)
         shutil.rmtree(self.path / member.name)
         sync_directory(self.path)
@@ -225,6 +235,7 @@ class ClusterFolder:
     def renew(self) -> Iterator[tuple[Path, datetime]]:
         """Renew the certificates of all members and users. Yield each file and its new expiry time."""
         members = self._names_with(_SERVER_FILE)
+        # The members trust their own copies of the CAs, and would reject certificates from a replaced CA.
         for name in members:
             self._check_copy(self._members_ca, self.path / name / "ca.crt")
             self._check_copy(self._users_ca, self.path / name / "users-ca.crt")
@@ -243,7 +254,7 @@ class ClusterFolder:
         """Return the content of a member's server.yaml, without checking any setting."""
         file = self.path / name / _SERVER_FILE
         try:
-            return {**yaml.safe_load(file.read_bytes())}
+            return {**yaml.safe_load(file.read_bytes())}  # `**` raises TypeError unless it is a map
         except (yaml.YAMLError, KeyError, TypeError, ValueError) as error:
             raise UsageError(f"{file} must be a YAML map of settings") from error
 
@@ -342,7 +353,11 @@ def _is_own_ignore_file(file: Path) -> bool:
 
 
 def _upgraded(settings: dict[str, Any]) -> dict[str, Any]:
-    """Add `require-auth`, which the files of 1.0.0 lack, and drop what would block founding after a restore."""
+    """Return a member's settings with `require-auth`, which the files of 1.0.0 lack.
+
+    An explicit value is kept, but the setting is dropped unless client certificates are required. Also dropped are the
+    settings for joining and discovery, which would prevent founding a cluster after a restore.
+    """
     upgraded = {key: value for key, value in settings.items() if not _OTHER_BOOTSTRAP.fullmatch(str(key))}
 
     # Client certificates can be required in two places. The later one in the file counts.
@@ -369,7 +384,7 @@ def _server_settings(member: Member, members: Sequence[Member], parents: Directo
     if not url.host_is_ip and not url.is_local:
         listen = replace(url, host="0.0.0.0")
 
-    metrics_port = url.port + 2
+    metrics_port = member.peer_url.port + 1
     metrics = [Url("http", listen.host, metrics_port)]
     if url.host_is_ip and not url.is_local:
         metrics.append(Url("http", "127.0.0.1", metrics_port))  # for the health check of the image

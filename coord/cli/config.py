@@ -113,7 +113,7 @@ def change(
     Exit status 1 with --wait: no process is listed, a process rejects the change, or a listed process disappears or
     does not confirm in time. The change is stored nevertheless.
     """
-    texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)
+    texts = dict(_pair(word) for word in fields) | dict.fromkeys(unset)  # None deletes a field
     if not texts:
         raise click.UsageError("nothing to change: give FIELD=VALUE or --unset FIELD")
 
@@ -255,6 +255,7 @@ def diff(options: Options, prefix: str, before: int, after: int | None) -> None:
 def rollback(options: Options, prefix: str, revision: int, force: bool, keep: int, author: str | None) -> None:
     """Restore the configuration of an earlier revision. This is recorded as a new change in the history."""
     config = _config(options, prefix, keep, author)
+    # The differences lead from that revision to the present, so `before` is the value that is restored.
     _check(config, {difference.field: difference.before for difference in config.diff(revision)}, force=force)
     _report(options, config.rollback(revision, timeout=options.timeout))
 
@@ -264,7 +265,7 @@ def _config(options: Options, prefix: str, keep: int = DEFAULT_KEEP, author: str
 
 
 def _check(config: coord.Config, texts: Mapping[str, str | None], *, force: bool) -> None:
-    """Check values against the schemas of the running processes, and print any warnings."""
+    """Unless `force` is set, check values against the schemas of the running processes, and print any warnings."""
     if force:
         return
 
@@ -311,6 +312,7 @@ def _fields(texts: Mapping[str, str]) -> None:
 
 
 def _differences(as_json: bool, differences: Sequence[ConfigDifference]) -> None:
+    """Print differences as JSON, or like a diff: "-" precedes an old value and "+" a new one."""
     if as_json:
         output.as_json({"differences": [asdict(difference) for difference in differences]})
         return

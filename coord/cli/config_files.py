@@ -74,6 +74,7 @@ def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str
             raise ConfigInvalid(f"invalid field name {name!r}; in YAML, quote names such as 'on' and '1'")
 
         path = prefix + name
+        # `stored` has a JSON object at this path if the mapping was stored in one key.
         if _is_section(value) and not isinstance(json_or_text(stored.get(path, "")), dict):
             texts |= texts_of(value, stored, f"{path}/")
             continue
@@ -112,7 +113,10 @@ def _text(value: object) -> str:
 
 
 def _is_section(value: object) -> bool:
-    """Return whether a value is a mapping whose entries get keys of their own."""
+    """Return whether a value is a mapping whose entries get keys of their own.
+
+    A name that is not a str does not prevent that, so that `texts_of` rejects it instead of JSON converting it.
+    """
     if not isinstance(value, dict) or not value:
         return False
     return all(not isinstance(key, str) or is_path_segment(key) for key in value)
@@ -154,4 +158,5 @@ def _toml_key(name: str) -> str:
 
 
 def _toml_value(value: object) -> str:
+    """Format a scalar or a flat list. Its JSON is also TOML, except that TOML requires DEL to be escaped."""
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -36,7 +36,10 @@ def show(status: ConfigStatus, *, as_json: bool) -> None:
 
 
 def _revision(process: ProcessStatus, latest: int) -> str:
-    """Name the change that a process uses. Its own revision is the store's, and differs between equal processes."""
+    """Return the cell for the change that a process uses: "earlier", the latest revision, or "-" if there is none.
+
+    The process's own revision is not shown. It is the store's, and differs between processes with the same values.
+    """
     if process.revision < latest:
         return "earlier"
     return str(latest or "-")
@@ -56,7 +59,10 @@ def read_reports(config: coord.Config) -> Reports:
 
 
 def is_new(config: coord.Config) -> bool:
-    """Return whether a prefix has no keys, no history and no process that reports on it."""
+    """Return whether a prefix has no keys, no history and no process that reports on it.
+
+    For a user who may not read the status, only the keys count.
+    """
     try:
         status = config.status()
     except PermissionDenied:
@@ -65,6 +71,7 @@ def is_new(config: coord.Config) -> bool:
 
 
 def _unknown_fields(config: coord.Config, paths: Collection[str], reports: Reports) -> list[str]:
+    """Return the paths that are not fields in the schemas of these processes; none if those may not be read."""
     try:
         published = run_blocking(read_schemas(config._retrier(DEFAULT), config._keys.prefix, reports.values()))
     except PermissionDenied:
@@ -86,7 +93,11 @@ class Confirmations:
         self._states = dict.fromkeys(listed, "pending")
 
     def update(self, reports: Reports) -> None:
-        """Record the current reports. A process that has responded may exit afterwards."""
+        """Record the current reports.
+
+        A process that has applied or rejected the change keeps that state, even if it exits. A pending one whose report
+        is missing is "gone" until the report returns.
+        """
         for key, report in reports.items():
             state = report.state(self._revision)
             is_awaited = self._states.get(key) in ("pending", "gone")
@@ -122,7 +133,11 @@ class Confirmations:
 def wait_until_applied(
     config: coord.Config, paths: Collection[str], revision: int, before: Reports, timeout: float
 ) -> bool:
-    """Wait for the processes that were listed just `before` or after a change. Return whether all have applied it."""
+    """Wait for the processes to apply a change, and print the outcome.
+
+    The processes are those in `before`, which was read just before the change, and those that are listed now. Return
+    True if there is at least one, all of them have applied the change, and no other has rejected it.
+    """
     try:
         confirmations = Confirmations(revision, {**before, **read_reports(config)})
         unknown = _unknown_fields(config, paths, confirmations.reports)
@@ -165,4 +180,4 @@ def _poll(confirmations: Confirmations, config: coord.Config, timeout: float) ->
             progress.update(task, total=len(confirmations.reports), completed=len(confirmations.having("applied")))
             if not confirmations.having("pending") or time.monotonic() >= deadline:
                 return
-            Mailbox().wait(POLL_SECONDS)
+            Mailbox().wait(POLL_SECONDS)  # sleeps, since nothing is posted

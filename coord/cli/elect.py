@@ -40,7 +40,7 @@ def elect(options: Options, name: str, value: str | None, listen: bool, ttl: flo
         client.get(name)  # fails if there is no server, instead of waiting for leadership forever
         election = client.election(name, ttl=ttl)
         if listen:
-            _follow(options, election)
+            _follow(options, election)  # until interrupted
         sys.exit(_lead(options, election, value, timeout))
 
 
@@ -54,7 +54,7 @@ def _lead(options: Options, election: Election, value: str | None, timeout: floa
     try:
         with election.lead(value, timeout=timeout) as guard:
             _show(options, election.leader())
-            guard.lost.wait()
+            guard.lost.wait()  # leaving the block then raises LeadershipLost
     except LockTimeout as late:
         output.problem(f"coord elect: {output.error_message(late)}")
         return NOT_ACQUIRED
@@ -65,7 +65,7 @@ def _lead(options: Options, election: Election, value: str | None, timeout: floa
 
 
 def _show(options: Options, leader: Leader | None) -> None:
-    """Print the key and the value of the leader, as `coord get` would."""
+    """Print the key and the value of the leader, as `coord get` would. No leader is printed like a missing key."""
     items = []
     if leader is not None:
         item = KeyValue(

@@ -41,6 +41,7 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
 
 
 def _variables(config: RawConfig) -> dict[str, str]:
+    """Convert a configuration to environment variables: the field db/url becomes DB_URL."""
     return {
         re.sub("[^A-Za-z0-9]", "_", path).upper(): text
         for path, text in config.current.items()

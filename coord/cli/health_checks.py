@@ -24,6 +24,7 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
     if http is not None:
         with suppress(ValueError):
             url = urlsplit(http)
+            # The port is optional. Reading it raises ValueError if it is malformed.
             if url.scheme in ("http", "https") and url.hostname and url.port != 0:
                 return partial(_check_http, url, timeout)
         # The value is not quoted, because it may contain a password.
@@ -31,7 +32,7 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
 
     if tcp is not None:
         with suppress(ValueError):
-            address = urlsplit(f"//{tcp}")
+            address = urlsplit(f"//{tcp}")  # without "//", it would not be parsed as a host and a port
             if address.hostname and address.port:
                 return partial(_check_tcp, address.hostname, address.port, timeout)
         raise click.BadParameter(f"{tcp!r} is not HOST:PORT", param_hint="--check-tcp")
@@ -42,13 +43,14 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
 
 
 def _check_http(url: SplitResult, timeout: float) -> None:
+    """Send a GET request, and fail if its status is 400 or above. Credentials in the URL become basic auth."""
     from http.client import HTTPConnection, HTTPSConnection  # unlike urllib, they use no proxy and follow no redirect
 
     _, _, host = url.netloc.rpartition("@")
     target = url.path or "/"
     if url.query:
         target += f"?{url.query}"
-    target = quote(target, safe="%/?:@!$&'()*+,;=[]")
+    target = quote(target, safe="%/?:@!$&'()*+,;=[]")  # keeps delimiters and existing escapes
 
     headers = {"Accept": "*/*", "User-Agent": "coord"}
     if url.username or url.password:
@@ -68,6 +70,7 @@ def _check_tcp(host: str, port: int, timeout: float) -> None:
 
 
 def _check_command(command: str, timeout: float) -> None:
+    """Run a shell command, and fail unless it exits with 0. On timeout, kill it with its child processes."""
     with subprocess.Popen(command, shell=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as shell:
         try:
             code = shell.wait(timeout)

@@ -30,7 +30,7 @@ class _Moment(click.ParamType[float]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
-            if re.match(r"\d{4}-", value):
+            if re.match(r"\d{4}-", value):  # begins with a year
                 return datetime.fromisoformat(value).timestamp()
             if ":" in value:
                 # A time of day that is still to come means yesterday.
@@ -146,7 +146,11 @@ def _print_history(options: Options, history: EventHistory, text: str) -> None:
 def _print_events(
     options: Options, history: EventHistory, endings: dict[HistoryEvent, Tenure], arrived: float | None = None
 ) -> None:
-    """Print events. `endings` has the tenure that an event ends, and `arrived` is when the watch delivered them."""
+    """Print events as JSON or as aligned lines.
+
+    `endings` has the tenure that each event ends. With --follow, `arrived` is the Unix time at which the watch
+    delivered the events.
+    """
     if options.json:
         events = [event._asdict() for event in history.events]
         if arrived:

@@ -30,7 +30,8 @@ def list_jobs(options: Options) -> None:
 
 
 def _summary(job: PeriodicJob) -> dict[str, Any]:
-    status = job.status(1)
+    """Return the row of a job in `coord jobs list`."""
+    status = job.status(1)  # with only the latest run
     row = {
         "name": status.name,
         "schedule": status.schedule,

@@ -143,6 +143,7 @@ class _Watch(Command):
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        # If the key precedes "--", what follows is meant as a command.
         before_separator = []
         if "--" in args:
             before_separator = args[: args.index("--")]
@@ -194,6 +195,7 @@ def _show_event(event: WatchEvent) -> None:
 
 
 def _range_document(result: RangeResult) -> dict[str, Any]:
+    """Return the result of a read in the JSON format of etcdctl, without empty fields."""
     document: dict[str, Any] = {"header": output.header(result.header)}
     if result.items:
         document["kvs"] = [output.key_value(item) for item in result.items]
@@ -214,10 +216,11 @@ def _choice(choices: dict[str, Any], word: str, option: str) -> Any:
 
 
 def _lease(word: str) -> int:
+    """Parse the value of --lease, in which 0 means no lease."""
     try:
         number = int(word, 16)
     except ValueError:
-        number = -1
+        number = -1  # rejected below
     if not 0 <= number <= MAX_INT64:
         raise click.BadParameter(f"{word!r} is not a lease id in hexadecimal", param_hint="--lease")
     return number

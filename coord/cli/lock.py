@@ -53,6 +53,7 @@ def lock(
 
     Exit status 75: the lock was not acquired in time. Exit status 76: it was lost.
     """
+    # click stops parsing at the name, so "--" and any unknown option after the name end up in `command`.
     words = list(command)
     if words[:1] == ["--"]:
         words.pop(0)
@@ -68,13 +69,14 @@ def lock(
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:
     """Acquire the lock, and run the command or else wait until interrupted. Return the exit status."""
     with options.connect() as client:
-        # The command briefly outlives this process, so only its supervisor knows when the lock may be released.
+        # The local server revokes a bound lease as soon as this process exits. A command briefly outlives this
+        # process, so its lease is not bound: the command's supervisor revokes it instead (see `_run`).
         client._backend.keeper.bound = not command
-        wanted = client.lock(name, ttl=ttl, timeout=timeout)
+        named_lock = client.lock(name, ttl=ttl, timeout=timeout)
         client.get(name)  # fails if there is no server, instead of waiting for the lock forever
 
         try:
-            guard = wanted.acquire()
+            guard = named_lock.acquire()
         except LockTimeout as late:
             output.problem(f"coord lock: {output.error_message(late)}")
             return NOT_ACQUIRED
@@ -102,7 +104,7 @@ def _hold(options: Options, guard: Guard) -> None:
 
 
 def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
-    """Run a command while the lock is held, and return its exit code.
+    """Run a command while the lock is held, and return its exit code. `address` is that of the first endpoint.
 
     Raises:
         LockLost: If the command was stopped because the lock could not be renewed.
@@ -110,6 +112,7 @@ def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
     ending = False
 
     def signal_to_send() -> signal.Signals | None:
+        """Ask for SIGTERM once when the lock is about to expire, and for SIGKILL just before it does."""
         nonlocal ending
         left = guard.remaining()
         if left > ttl * _TERMINATE_SHARE:
@@ -124,12 +127,15 @@ def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
         return None
 
     environment = {"ETCD_LOCK_KEY": os.fsdecode(guard.key), "ETCD_LOCK_REV": str(guard.fence)}
+    # If this process dies, the supervisor in `coord._system.launch` kills the command and revokes this lease.
     if address.startswith("unix:"):
         environment["COORD_SUPERVISED_LEASE"] = f"{guard.lease} {address.removeprefix('unix:')}"
 
     code = processes.run(command, environment=environment, signal_to_send=signal_to_send)
     if not ending:
         return code
+
+    # The command was stopped, so this is a failure even if the lock has survived so far.
     if guard.cause:
         raise guard._loss()
     raise LockLost("the command was stopped before the lock was lost")

@@ -37,7 +37,7 @@ class _Root(Index):
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:
-            sys.exit(130)
+            sys.exit(130)  # 128 + SIGINT, as in a shell
         except BrokenPipeError:  # the reader of the output, such as `head`, has exited
             sys.stdout = io.StringIO()  # Python would flush the pipe again at exit, and report the error
             sys.exit(0)
@@ -87,6 +87,7 @@ def app(
     if endpoints == "":  # an unset shell variable must not select the local server
         raise click.BadParameter("it is empty", param_hint="--endpoints")
 
+    # `login` has the options for the user and for TLS. Those that were given override the environment.
     given = {name: value for name, value in login.items() if value not in (None, False)}
     is_folder = (endpoints or "").startswith("file://")
     if is_folder and given.keys() - {"user", "password"}:
@@ -114,8 +115,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     if words[:1] == ["server"]:  # its flags have the names of global options
         from coord.cli.server import run, server
 
-        run(server, words[1:])
+        run(server, words[1:])  # exits
 
+    # Print the library's warnings and log messages in the style of the command.
     warnings.showwarning = _show_warning
     logging.lastResort = _ShowLog(logging.WARNING)
     warnings.simplefilter("once", LocalServerNotice)
@@ -146,9 +148,10 @@ def _show_warning(message: Warning | str, category: type[Warning], *_: object, *
 def reorder(words: Sequence[str]) -> list[str]:
     """Move options to where click expects them, so that they can appear anywhere, as in etcdctl.
 
-    Global options are moved to the front, and the options of ``coord lock`` before the lock name. The command that
-    ``coord lock`` runs is left unchanged, because it has its own options. It begins after ``--``, or with the first
-    word after the name.
+    Global options other than --version and --help are moved to the front, and the options of ``coord lock`` before the
+    lock name. Nothing after ``--`` is moved. Neither is the command that ``coord lock`` runs, which has its own
+    options. Without ``--``, it begins with the first word after the lock name that is neither an option nor the value
+    of one.
     """
     global_options: list[str] = []
     lock_options: list[str] = []

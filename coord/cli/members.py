@@ -64,6 +64,7 @@ def add(options: Options, peer_url: tuple[str, ...], learner: bool, voter: bool)
         added = client.maintenance.add_member(peer_url, learner=not voter)
 
         all_members = client.members()
+        # A member has no name until it has started, so the user must fill in that of the new one.
         initial_cluster = [f"{member.name or 'NAME'}={url}" for member in all_members for url in member.peer_urls]
         role = "voter" if voter else "learner"
         output.line(f"added {added.id:x} as a {role}")
@@ -86,7 +87,7 @@ def _promote(client: Client, member_id: int) -> None:
         except RequestRefused as refused:
             if refused.text != LEARNER_NOT_READY.text:
                 raise
-            Mailbox().wait(_RETRY_SECONDS)
+            Mailbox().wait(_RETRY_SECONDS)  # sleeps, since nothing is posted
         else:
             return
 
@@ -147,10 +148,11 @@ def _client(options: Options) -> Iterator[Client]:
 
 
 def _id(text: str) -> int:
+    """Parse a member ID, which is a nonzero 64-bit number in hexadecimal."""
     try:
         number = int(text, 16)
     except ValueError:
-        number = 0
+        number = 0  # rejected below
     if not 0 < number < 1 << 64:
         raise UsageError(f"{text!r} is not a member id; run coord member list to see the ids")
     return number

@@ -40,11 +40,15 @@ def problem(text: str) -> None:
 
 
 def error_message(error: BaseException) -> str:
-    """Return the message of an error and of its causes: "not acquired in time: connection refused"."""
+    """Return the message of an error, followed by those of the `CoordError` chain that caused it.
+
+    An example is "not acquired in time: connection refused".
+    """
     text = str(error)
     cause = error.__cause__
     while isinstance(cause, CoordError):
-        if str(cause) not in text and not isinstance(cause, CallTimeout):  # it adds no information
+        # Skip a cause that is already quoted, and a timeout, which adds no information.
+        if str(cause) not in text and not isinstance(cause, CallTimeout):
             text += f": {cause}"
         cause = cause.__cause__
     return text
@@ -100,6 +104,7 @@ def records(as_document: bool, name: str, rows: Sequence[Mapping[str, Any]], col
 
 
 def _cell(value: object) -> str:
+    """Format a value for the table of `records`. Every float is taken to be a Unix time."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, float):

@@ -27,6 +27,7 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Also accept flags with a value, such as ``--prefix=true``, which etcd's documentation uses."""
         # The words that replace each such spelling. "=false" becomes the opposite flag, or nothing if there is none.
+        # A command without interspersed arguments is exempt: the words of `coord lock` may belong to another program.
         spellings: dict[str, list[str]] = {}
         for flag in self.params:
             if isinstance(flag, click.Option) and flag.is_flag and ctx.allow_interspersed_args:
@@ -78,7 +79,7 @@ class _Duration(click.ParamType[float]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         with suppress(ValueError):
-            value = float(value)
+            value = float(value)  # a plain number means seconds; any other text is left to `seconds`
         try:
             return seconds(value, "duration")
         except UsageError:

@@ -73,7 +73,7 @@ def active(options: Options, name: str) -> None:
     rows = []
     for job in _queue(options.connect(), name).in_progress():
         row = _row(job) | {"lease": f"{job.lease:x}"}
-        if not options.json:  # programs use `taken_at`
+        if not options.json:  # the JSON has `taken_at` instead
             row["running_for"] = _running_for(job)
         rows.append(row)
 
@@ -129,7 +129,7 @@ def show(options: Options, name: str, job_id: str) -> None:
 @click.pass_obj
 def retry(options: Options, name: str, ids: tuple[str, ...], everything: bool) -> None:
     """Requeue dead jobs. Exit status 1 if an id is not a dead job, or another job has its unique key."""
-    if bool(ids) == everything:
+    if bool(ids) == everything:  # both or neither
         raise click.UsageError("give either job ids or --all")
 
     client = options.connect()
@@ -167,11 +167,11 @@ def discard(options: Options, name: str, ids: tuple[str, ...]) -> None:
 def cancel(options: Options, name: str, ids: tuple[str, ...]) -> None:
     """End waiting, delayed or running jobs. Exit status 1 if one of them is dead or does not exist."""
     queue = _queue(options.connect(), name)
-    ended = [job_id for job_id in ids if not queue.cancel(job_id)]
+    refused = [job_id for job_id in ids if not queue.cancel(job_id)]
 
-    _count(options, "cancelled", len(ids) - len(ended))
-    if ended:
-        output.problem(f"coord queue: no such job, or it is dead: {', '.join(ended)}")
+    _count(options, "cancelled", len(ids) - len(refused))
+    if refused:
+        output.problem(f"coord queue: no such job, or it is dead: {', '.join(refused)}")
         sys.exit(1)
 
 

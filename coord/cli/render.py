@@ -72,7 +72,7 @@ def render(
     ended = Mailbox()
 
     def end(*_: object) -> None:
-        # Never raises, so that a replaced file is always reloaded.
+        # This signal handler raises nothing, so that it cannot abort an update between a replacement and its reload.
         ended.post()
         changed.post()
 
@@ -134,9 +134,9 @@ class Store:
         Raises:
             CoordError: If the services cannot be read.
         """
-        view = self._follow("", lambda: self._client.discover(""))
+        view = self._follow("", lambda: self._client.discover(""))  # "" selects all services
         available = defaultdict(list)
-        for instance in sorted(view.instances, key=lambda instance: instance.key):  # sorting by age would reorder them
+        for instance in sorted(view.instances, key=lambda instance: instance.key):  # unlike their age, keys are stable
             if instance.available:
                 available[instance.service].append(instance)
 
@@ -213,7 +213,10 @@ def load(path: str, store: Store) -> Template:
 
 
 class Files:
-    """The files to write, by path. They are replaced together or not at all.
+    """The files to write, by path.
+
+    None is replaced until all have been rendered and checked. Each is then replaced atomically, but one after another,
+    so an error or a kill at that point can leave old and new files until the next update.
 
     Args:
         templates: The template of each file.
@@ -227,7 +230,7 @@ class Files:
         self._reload = reload
 
     def update(self) -> None:
-        """Replace the files whose content has changed and run the reload command.
+        """Replace the files whose content has changed. Run the reload command if any replacement still needs it.
 
         Raises:
             RuntimeError: If a template cannot be rendered, or the check or the reload command failed.
@@ -235,6 +238,7 @@ class Files:
         """
         new: dict[Path, Path] = {}  # for each target that changes, the file that will replace it
         try:
+            # Write and check all new files before any target is touched.
             for path, template in self._templates.items():
                 text = _render(path, template)
                 if not path.exists() or path.read_bytes() != text:
@@ -245,14 +249,16 @@ class Files:
             for path, fresh in new.items():
                 self._run_check(path, fresh)
 
+            # Record the need for a reload first, because this process may be killed as soon as a file is replaced.
             if self._reload is not None:
-                for path in new:  # first, because this process may be killed as soon as a file is replaced
+                for path in new:
                     _reload_marker(path).touch()
+
             for path, fresh in new.items():
                 os.replace(fresh, path)
                 output.line(f"wrote {path}")
         finally:
-            for fresh in new.values():
+            for fresh in new.values():  # they still exist only after a failure
                 fresh.unlink(missing_ok=True)
 
         self._run_pending_reload()
@@ -295,7 +301,7 @@ def _render(path: Path, template: Template) -> bytes:
 
 
 def _write(fresh: Path, text: bytes, target: Path) -> None:
-    """Write a new file with the owner and permissions of the file that it will replace."""
+    """Write a new file. If the target exists, the file gets its owner and permissions."""
     fresh.unlink(missing_ok=True)  # left by a process that was killed
 
     # The content may include passwords, so the file is private until it has the permissions of the target.

@@ -57,7 +57,7 @@ def run(command: Command, words: list[str]) -> None:
     from coord.server.__main__ import run as serve
 
     status = serve(words)
-    if {"-h", "--help"} & set(words):
+    if {"-h", "--help"} & set(words):  # the server has printed its own help, which has no example
         with suppress(BrokenPipeError):  # the reader, such as `head`, has exited
             output.verbatim(f"\nExample:\n  {command.example}")
     sys.exit(status)

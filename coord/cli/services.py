@@ -81,8 +81,9 @@ def register(
             return
 
         def leave() -> None:
+            """Deregister before the command receives SIGTERM."""
             registration.close()
-            Mailbox().wait(drain)  # gives clients and proxies time to notice
+            Mailbox().wait(drain)  # sleeps, so that clients and proxies have time to notice
 
         sys.exit(processes.run(command, before_sigterm=leave))
 

@@ -21,7 +21,7 @@ Key = tuple[str, ...]
 
 
 def flatten(settings: dict[str, Any]) -> dict[Key, Any]:
-    """Return the settings that have a value, in the order of the file."""
+    """Return the settings that have a value, by section and name, in the order of the file."""
     flat: dict[Key, Any] = {}
     for name, value in settings.items():
         if isinstance(value, dict):
@@ -163,7 +163,8 @@ def _relocate_paths(name: str, value: Any, owner: MemberFiles, new: MemberFiles)
         return str(new.on_host / file) if file else path
 
     def relocate_key(match: re.Match[str]) -> str:
-        option, path = match.group(0, 1)
+        option = match[0]  # such as ",priv-key=PATH"
+        path = match[1]
         return option.removesuffix(path) + relocate(path)
 
     if not _paths(name, value):
@@ -174,12 +175,16 @@ def _relocate_paths(name: str, value: Any, owner: MemberFiles, new: MemberFiles)
 
 
 def _collect_file(path: str, new: MemberFiles, others: Sequence[MemberFiles], files: dict[str, bytes]) -> bool:
-    """Add a file to `files`, unless `new` has it already. Return False unless it is the same in all subfolders."""
+    """Add the others' copy of a file to `files`, unless `new` has the same content already.
+
+    Return False if it cannot be copied: it lies outside the member's directory, is the member's own key or certificate,
+    or is not the same in all other subfolders.
+    """
     name = new.name_of(path)
     if name is None or name in _OWN_FILES:
         return False
 
-    content, *different = {other.read(name) for other in others}
+    content, *different = {other.read(name) for other in others}  # a set, so equal copies count once
     if content is None or different:
         return False
 

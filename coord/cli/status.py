@@ -70,7 +70,11 @@ def _ask(client: Client, endpoint: str) -> ServerStatus | CoordError:
 
 
 def _ask_members(client: Client) -> list[tuple[str, ServerStatus | CoordError]]:
-    """Return the status of each member, and of the first configured endpoint that belongs to another cluster."""
+    """Return the status or the error for each client URL of the members.
+
+    Also include the first other configured endpoint that belongs to another cluster, or that serves only root because
+    its cluster has not enabled authentication yet.
+    """
     urls = [url for member in client.members(serializable=True) for url in member.client_urls]
     responses = [(url, _ask(client, url)) for url in urls]
 
@@ -80,7 +84,8 @@ def _ask_members(client: Client) -> list[tuple[str, ServerStatus | CoordError]]:
             continue
         response = _ask(client, endpoint)
         if isinstance(response, ClusterReset) or ROOT_ONLY.text in str(response):
-            return [*responses, (endpoint, response)]  # after a reset, the client compares with the other cluster
+            # Stop here: after a reset, the client would compare further endpoints with the other cluster.
+            return [*responses, (endpoint, response)]
 
     return responses
 

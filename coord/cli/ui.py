@@ -101,6 +101,7 @@ def ui(
         mode = "changes allowed" if settings["write"] else "read-only"
         print(f"coord console ({mode}): {server.url}", flush=True)
         if browser and token_file is None:
+            # The URL contains the token.
             private_directory = stack.enter_context(tempfile.TemporaryDirectory())
             _open_browser(server.url, Path(private_directory))
         server.run()
@@ -125,7 +126,7 @@ def _log_changes() -> None:
 
 
 def _open_browser(url: str, private: Path) -> None:
-    """Open a file that redirects to `url`, because other users can read the token in a command line."""
+    """Open `url` through a redirecting file in `private`, because other users can read a command line."""
     page = private / "console.html"
     page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(url)}">')
     threading.Thread(target=webbrowser.open, args=(page.as_uri(),), daemon=True).start()

@@ -52,7 +52,10 @@ def unlock(options: Options, name: str, fence: int | None, yes: bool) -> None:
 
 
 def _holder(client: Client, name: str, fence: int | None) -> Contender:
-    """Return the holder to revoke. Several holders are accepted only if they share one lease."""
+    """Return the holder to revoke, which must have the token `fence` if that is given.
+
+    Several holders are accepted only if they share one lease.
+    """
     locks = [lock for lock in client.lock_graph(name).locks if lock.name.rstrip("/") == name.rstrip("/")]
     holders = [holder for lock in locks for holder in lock.holders if fence in (None, holder.create_revision)]
 
@@ -71,7 +74,7 @@ def _describe(holder: Contender) -> str:
 
 
 def _show_other_keys(client: Client, holder: Contender) -> None:
-    """List what else is deleted when the holder's lease is revoked."""
+    """List what else is deleted when the holder's lease is revoked, except for the key that describes its process."""
     lease = client.lease.time_to_live(holder.lease, keys=True)
     others = sorted(key for key in lease.keys if key != holder.key and not key.startswith(PROCESSES))
     if not others:

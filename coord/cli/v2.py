@@ -73,7 +73,7 @@ def _expiration(key: str, nodes: dict[str, V2Node]) -> int:
     """Return when a key or one of its parent directories expires, in Unix nanoseconds; 0 for never."""
     from coord.server.state.v2.nodes import parents_of
 
-    expirations = [nodes[path].expiration for path in (key, *parents_of(key)) if path]
+    expirations = [nodes[path].expiration for path in (key, *parents_of(key)) if path]  # "" is the root
     return min((expiration for expiration in expirations if expiration), default=0)
 
 
@@ -86,7 +86,7 @@ class _Copier:
         self._leases = {0: 0}  # by expiration; a key that never expires has no lease
 
     def copy(self, key: str, value: str, expiration: int) -> str:
-        """Write one key; returns "copied", "existed" or "expired"."""
+        """Write one key, and return "copied", "existed" or "expired". `expiration` is in Unix nanoseconds, or 0."""
         if expiration not in self._leases:
             seconds = math.ceil(expiration / 1e9 - time.time())
             if seconds <= 0:
@@ -99,6 +99,6 @@ class _Copier:
 
         try:
             written = txn.put(key, value, lease=self._leases[expiration]).commit()
-        except LeaseNotFound:
+        except LeaseNotFound:  # the shared lease has expired since it was granted
             return "expired"
         return "copied" if written else "existed"

@@ -71,7 +71,7 @@ class Account:
 
     @property
     def problem(self) -> str | None:
-        """The reason why pages may be out of date."""
+        """The reason why pages may be out of date, or None."""
         if any(task.done() for task in self._tasks):
             return "Live updates have stopped. Restart the console."
 
@@ -121,7 +121,7 @@ class Account:
                 self._error = None
                 await self.feed.lost_services.check()
                 await self._sample_depths()
-            except PermissionDenied:
+            except PermissionDenied:  # the cluster has responded, so this is not an outage
                 self._error = None
             except CoordError as error:
                 self._error = error
@@ -129,13 +129,13 @@ class Account:
             pause = SAMPLE_INTERVAL if self._error is None else _RETRY_INTERVAL
             await asyncio.sleep(pause)
 
-            if self.ticks:  # the first interval includes the replayed events
+            if self.ticks:  # skip the first interval, whose count includes the backfill of the watch
                 events = self.feed.total - total_before
                 self.rates.append(Sample(time.time(), events / (time.monotonic() - started)))
             self.ticks += 1
 
     async def _check_connection(self) -> None:
-        """Check that the cluster serves reads, and that authentication has not been turned on or off."""
+        """Check that the cluster serves reads, and update `status`. Set `ended` if authentication was switched."""
         with suppress(PermissionDenied):
             await self.client.range(b"coord", count_only=True, timeout=3)  # linearizable, so it needs a quorum
         self.last_contact = time.time()
@@ -172,7 +172,7 @@ class Account:
 
 
 class Accounts:
-    """Creates at most one `Account` for each user.
+    """Keeps at most one `Account` for each combination of a user and a password.
 
     Args:
         options: The arguments of the clients.
@@ -195,7 +195,7 @@ class Accounts:
         return aio.Client(**self._options)
 
     async def has_users(self) -> bool:
-        """Return whether authentication is enabled.
+        """Return whether authentication is enabled, and update `has_credentials`.
 
         Raises:
             UsageError: If it is required but not enabled.
@@ -223,7 +223,7 @@ class Accounts:
         if certificate:
             with suppress(RequestRefused, AuthenticationFailed):  # the certificate names no user
                 async with self.connect() as client:
-                    await client.auth.user_roles(client.user)
+                    await client.auth.user_roles(client.user)  # only checks that the cluster knows this user
                     return await self._account(client.user, password=None)
         return None
 
@@ -231,10 +231,10 @@ class Accounts:
         """Verify a password with the cluster, and return the user's account.
 
         Raises:
-            AuthenticationFailed: If the user or the password is wrong.
+            AuthenticationFailed: If the user or the password is wrong, or the cluster has no users.
             CoordError: If the cluster is unreachable.
         """
-        is_utf8 = password.encode("utf-8", "replace").decode() == password
+        is_utf8 = password.encode("utf-8", "replace").decode() == password  # False if it contains surrogates
         if not (user and password and user.isprintable() and is_utf8):
             raise AuthenticationFailed("invalid user or password")
         if not await self.has_users():  # any password would be accepted
@@ -282,6 +282,6 @@ async def _has_users(client: aio.Client, options: Mapping[str, Any]) -> bool:
         wrong_login = {"user": "coord-console", "password": secrets.token_hex()}
         async with aio.Client(**{**options, **wrong_login}) as stranger:
             await stranger.range(b"coord", count_only=True, timeout=3)
-    except (AuthenticationFailed, PermissionDenied):
+    except (AuthenticationFailed, PermissionDenied):  # only a cluster with authentication rejects anyone
         return True
     return False

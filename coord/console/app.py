@@ -111,6 +111,7 @@ class Console:
         self.public_url = None if public_url is None else normalize_url(public_url)
 
         self._namespace = namespace
+        # This copy of the namespace is only displayed. It follows the defaults of `Client`.
         if namespace is None and url is None:
             self._namespace = os.environ.get("COORD_NAMESPACE", "")
         options = {"url": url, "namespace": namespace, "tls": tls, "timeout": 5}
@@ -150,7 +151,7 @@ class Console:
         await self._accounts.retain(())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle an ASGI connection."""
+        """Handle an ASGI connection: an HTTP request or the lifespan. A WebSocket is refused."""
         if scope["type"] == "http":
             response = await self._respond(Request(scope, receive))
             response.headers.update(RESPONSE_HEADERS)
@@ -165,7 +166,7 @@ class Console:
             await send({"type": "websocket.close"})
 
     async def _respond(self, request: Request) -> Response:
-        """Check the origin, the token and the session of a request. Then route it, and turn errors into pages."""
+        """Check the host, the origin, and the token or the session of a request, and then handle it."""
         if reason := refusal(request.method, request.headers, self._allowed_hosts, self.public_url):
             return PlainTextResponse(reason, 403)
 
@@ -174,28 +175,53 @@ class Console:
         if path in _STATIC:
             return Response((_HERE / "static" / path).read_bytes(), media_type=_STATIC[path])
 
-        # Everything else needs the token, or the session that a browser gets for it.
+        # A link with the token gets a session, and is redirected to the same page without the token.
         token = params.pop("token", "")
-        target = _own_page(f"{path}?{encode_params(params)}")
+        requested_page = _own_page(f"{path}?{encode_params(params)}")
         if matches(token, self.token):
-            return await self._admit(request, target)
-        session = self._sessions.get(request.cookies.get(_cookie_name(request), ""))
-        if session is None or session.expired:
-            return await self._ask_for_token(request, target)
+            return await self._admit(request, requested_page)
+
+        # Everything else needs that session.
+        session = self._find_session(request)
+        if session is None:
+            return await self._ask_for_token(request, requested_page)
         session.last_seen = time.monotonic()
 
-        # A form needs the CSRF token. `session.target` is the page to return to after a login or "Show values".
         if request.method == "POST":
-            form = await _read_form(request, _MAX_BODY)
-            if path == "login" and matches(form.get("token", ""), self.token):  # another tab has sent it first
-                return await self._admit(request, _own_page(form.get("next", "")))
-            if not matches(form.pop("csrf", ""), session.csrf):
-                return PlainTextResponse("The CSRF token is missing or invalid. Reload the page.", 403)
-            params = decode_params(form.pop("state", "")) | form  # `state` comes from the previous dialog
-            session.target = _own_page(params.get("next", session.target))
-        elif path in VIEWS:
-            session.target = target
+            return await self._handle_form(request, session, path)
+        if path in VIEWS:
+            session.target = requested_page  # the page to return to, should a login be needed
+        return await self._route_or_show_error(request, session, path, params)
 
+    def _find_session(self, request: Request) -> BrowserSession | None:
+        """Return the session that the request's cookie names, or None if there is none or it has expired."""
+        session = self._sessions.get(request.cookies.get(_cookie_name(request), ""))
+        if session is None or session.expired:
+            return None
+        return session
+
+    async def _handle_form(self, request: Request, session: BrowserSession, path: str) -> Response:
+        """Check the CSRF token of a submitted form, and route the request with the form's fields as its parameters."""
+        form = await _read_form(request, _MAX_BODY)
+
+        # The form that asks for the console's token has no CSRF token, because it is shown without a session. It
+        # arrives here if the browser has obtained a session since, for example in another tab.
+        if path == "login" and matches(form.get("token", ""), self.token):
+            return await self._admit(request, _own_page(form.get("next", "")))
+
+        if not matches(form.pop("csrf", ""), session.csrf):
+            return PlainTextResponse("The CSRF token is missing or invalid. Reload the page.", 403)
+
+        # Dialogs and the "Show values" form send further parameters as a query string in the hidden field `state`.
+        # The parameter `next` is the page to return to after a login or "Show values".
+        params = decode_params(form.pop("state", "")) | form
+        session.target = _own_page(params.get("next", session.target))
+        return await self._route_or_show_error(request, session, path, params)
+
+    async def _route_or_show_error(
+        self, request: Request, session: BrowserSession, path: str, params: dict[str, str]
+    ) -> Response:
+        """Call `_route`, and turn a `CoordError` into the login form, the view of an outage, or an error page."""
         try:
             return await self._route(request, session, path, params)
         except AuthenticationFailed as error:  # a wrong or changed password, or authentication was just enabled
@@ -244,17 +270,19 @@ class Console:
         return await self._show(request, session, page)
 
     async def _show(self, request: Request, session: BrowserSession, page: PageRequest) -> Response:
-        """Render a page. During an outage it has its last data, marked as stale."""
+        """Render a page. During an outage, render its last data if there is any, marked as stale."""
         account = page.account
         view = VIEWS[page.path]
         render = partial(self._render, request, f"{page.path or 'overview'}.html", page=page, session=session)
+        # Kept data is reused only for the same URL, the same visibility of values, and the same read permissions.
         key = (page.target, page.values, *account.feed.ranges)
 
         try:
             await account.ready()
             variables, counts = await asyncio.gather(view(page), overview.counts(account))
         except CoordError as error:
-            # The cluster page has its own view of an outage, and a rejected user must not see old data.
+            # Old data is only for an outage (503). The cluster page has its own view of that, and a user whom the
+            # cluster has rejected, and who therefore has no readable ranges, must not see it.
             if _status_of(error) != 503 or page.path == "cluster" or not account.feed.ranges:
                 raise
 
@@ -273,7 +301,10 @@ class Console:
         return render(stale=account.problem or "", counts=counts, **variables)
 
     async def _outage(self, request: Request, session: BrowserSession, error: CoordError) -> Response:
-        """Show which servers respond. This needs only the token, because nobody can log in without a quorum."""
+        """Show which servers respond, even without a login, because nobody can log in without a quorum.
+
+        A session without an account gets only the error if the check would use credentials that it may not act with.
+        """
         if session.account is not None:
             variables = await cluster.outage(session.account.client)
         elif self._accounts.has_credentials and not session.certificate:
@@ -297,9 +328,9 @@ class Console:
         return self._render(request, "login.html", 401, needs_token=True, target=target, error=error)
 
     async def _admit(self, request: Request, target: str) -> Response:
-        """Exchange the token for a cookie and remove it from the address bar."""
-        session = self._sessions.get(request.cookies.get(_cookie_name(request), ""))
-        if session is None or session.expired:
+        """Give a browser that has presented the token a session, unless it has one, and redirect it to `target`."""
+        session = self._find_session(request)
+        if session is None:
             session = BrowserSession(show_values=self._show_values)
             self._sessions[session.id] = session
         session.certificate = self._certificate_user
@@ -308,7 +339,10 @@ class Console:
         return self._redirect(request, session, target)
 
     async def _log_in(self, request: Request, session: BrowserSession, user: str, password: str) -> Response:
-        """Verify a password, and replace the session with a new one for that user."""
+        """Log out, verify a password, and replace the session with a new one for that user.
+
+        After too many failures, show the login form again without checking the password.
+        """
         name = clip(user)
         peer = _peer(request)
         await self._log_out(session)
@@ -355,7 +389,7 @@ class Console:
         await self._accounts.retain([session.account for session in self._sessions.values()])
 
     async def _act(self, request: Request, session: BrowserSession, page: PageRequest, action: Action) -> Response:
-        """Show the dialog of an action, or apply it once that dialog has been confirmed."""
+        """Show the dialog of an action, or apply it once that dialog has been confirmed. Refuse both if read-only."""
         if not self._write:
             return self._error(request, session, 403, "The console is read-only. Start it with --write.")
 
@@ -435,10 +469,11 @@ def _set_visibility(session: BrowserSession, page: PageRequest) -> None:
 
 
 def _own_page(target: str) -> str:
-    """Return the target of a redirect if it is one of the console's pages, and otherwise the overview."""
+    """Return the target of a redirect if it is one of the console's pages, and otherwise "", the overview."""
     path, _, query = target.partition("?")
     if path not in VIEWS:
         return ""
+    # The query is untrusted, so it is encoded again.
     return f"{path}?{encode_params(decode_params(query))}"
 
 

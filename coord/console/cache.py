@@ -38,9 +38,10 @@ class ReadCache:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def get(self, name: Hashable, read: Callable[[], Awaitable[T]], version: Hashable = None) -> T | None:
-        """Return the result of `read`, or None if the first one has not finished yet.
+        """Return the latest result of `read`, or None if there is none yet. Wait at most `PATIENCE` for a new one.
 
-        The read is repeated when `version` changes or the result is ten seconds old.
+        The read is repeated when `version` changes, the result is ten seconds old, or the read has failed. After a slow
+        read that succeeded, the next is postponed by a multiple of its duration.
 
         Raises:
             Exception: Any exception that the latest read raised.
@@ -68,6 +69,7 @@ class ReadCache:
         return value
 
     async def _refresh(self, entry: _Entry, read: Callable[[], Awaitable[Any]], version: Hashable) -> None:
+        """Call `read`, and store its result or error in the entry, with the time that it took."""
         started = time.monotonic()
         try:
             entry.value = await read()

@@ -16,7 +16,10 @@ from coord.types import Contender, LockState
 NODE_WIDTH: Final = 210
 NODE_HEIGHT: Final = 46
 _COLUMN: Final = NODE_WIDTH + 150
-_ROW: Final = NODE_HEIGHT + 16
+_ROW_GAP: Final = 16
+_ROW: Final = NODE_HEIGHT + _ROW_GAP
+_TREE_GAP: Final = 8  # above and below each tree of waiters
+_MARGIN: Final = 2  # to the left and right of the diagram
 _CYCLE_ROOM: Final = 44  # above a deadlock, for the arrow that closes the cycle
 _MAX_LOCKS: Final = 12
 _MAX_CONTENDERS: Final = 4
@@ -39,12 +42,12 @@ class LineChart:
 
 
 def line_chart(samples: Sequence[Sample]) -> LineChart:
-    """Lay out samples, oldest first, on axes that end in round numbers."""
+    """Lay out samples, oldest first, in the 100 by 30 box of a `LineChart`, on axes that end in round numbers."""
     now = time.time()
     top = _round_up(max((sample.value for sample in samples), default=0))
 
     age = now - samples[0].time if samples else 0
-    seconds = 30
+    seconds = 30  # the shortest time axis
     if age > seconds:
         seconds = max(120, 60 * math.ceil(age / 60))  # whole minutes, at least two
 
@@ -117,6 +120,7 @@ def wait_diagram(locks: Iterable[LockState], deadlocked: Collection[bytes]) -> W
         node.deadlocked |= contender.key in deadlocked
         return name
 
+    # Holders come first, so a lock has waiters unless its last contender holds it.
     contended = [lock for lock in locks if not lock.contenders[-1].holds]
     for lock in contended[:_MAX_LOCKS]:
         # Only the first waiters get a node of their own, so the deadlocked ones come first.
@@ -124,7 +128,7 @@ def wait_diagram(locks: Iterable[LockState], deadlocked: Collection[bytes]) -> W
         waiters.sort(key=lambda waiter: waiter.key not in deadlocked)
         sources = [(add(waiter), waiter.key in deadlocked) for waiter in waiters[:_MAX_CONTENDERS]]
         if more := waiters[_MAX_CONTENDERS:]:
-            summary = f"more {len(nodes)}"
+            summary = f"more {len(nodes)}"  # the number only makes the node's name unique
             nodes[summary] = Node(title=f"{len(more):,} more", detail="waiting")
             sources.append((summary, False))
 
@@ -147,7 +151,7 @@ def _lay_out(nodes: dict[str, Node], arrows: Sequence[_Arrow]) -> tuple[int, int
     # Deadlocks come first. Any other tree begins at a holder that waits for nothing.
     roots = sorted(nodes, key=lambda name: (not nodes[name].deadlocked, name in waiting))
     depths: dict[str, int] = {}
-    top = 8
+    top = _TREE_GAP
     for root in roots:
         if root in depths:
             continue
@@ -168,22 +172,22 @@ def _lay_out(nodes: dict[str, Node], arrows: Sequence[_Arrow]) -> tuple[int, int
             for name in tree:
                 nodes[name].y += _CYCLE_ROOM
             top += _CYCLE_ROOM
-        top += max(rows.values()) * _ROW + 8
+        top += max(rows.values()) * _ROW + _TREE_GAP
 
     # The roots are in the rightmost column.
     deepest = max(depths.values(), default=0)
     for name, depth in depths.items():
-        nodes[name].x = 2 + (deepest - depth) * _COLUMN
+        nodes[name].x = _MARGIN + (deepest - depth) * _COLUMN
 
-    width = deepest * _COLUMN + NODE_WIDTH + 4
-    height = top - 16
+    width = deepest * _COLUMN + NODE_WIDTH + 2 * _MARGIN
+    height = top - _ROW_GAP  # no row follows the last one
     return width, height
 
 
 def _edge(source: Node, target: Node, lock: str, deadlocked: bool) -> Edge:
     """Return the arrow from a waiter to a holder, as an SVG path."""
     if source.x < target.x:
-        # From the right side of the waiter to the left side of the holder.
+        # From the right side of the waiter, horizontally (H) and through a curve (C), to the left side of the holder.
         x1 = source.x + NODE_WIDTH
         y1 = source.y + NODE_HEIGHT / 2
         x2 = target.x - 2
@@ -191,7 +195,8 @@ def _edge(source: Node, target: Node, lock: str, deadlocked: bool) -> Edge:
         path = f"M{x1},{y1} H{x2 - 50} C{x2 - 20},{y1} {x2 - 40},{y2} {x2 - 8},{y2} H{x2}"
         return Edge(lock=lock, deadlocked=deadlocked, path=path, label_x=x1 + 62, label_y=y1 - 7)
 
-    # An arrow that leads back, such as the one that closes a cycle, runs above both nodes.
+    # An arrow that leads back, such as the one that closes a cycle, runs above both nodes: up (V), across (H)
+    # and down, with rounded corners (q).
     x1 = source.x + NODE_WIDTH * 2 // 3
     y1 = source.y
     x2 = target.x + NODE_WIDTH // 3

@@ -33,7 +33,7 @@ class Command:
     options: Sequence[str] = ()
 
     def format(self, global_options: Sequence[str]) -> str:
-        """Return the command line, or an empty string if an argument cannot be displayed verbatim."""
+        """Return the command line, or "" if an argument is too long, masked, or not printable."""
         separator = ["--"] if any(word.startswith("-") for word in self.arguments) else []
         words = ["coord", *global_options, *self.verb.split(), *self.options, *separator, *self.arguments]
 

@@ -64,7 +64,7 @@ class Feed:
         total: The number of events so far.
         ranges: The watched key ranges; none once the cluster has rejected the user.
         writable: The keys that the user may write.
-        gap: The revision before which events were lost to compaction, or 0.
+        gap: The last revision that was seen before the watch had to start again, which may skip events; or 0.
         error: The reason why the watch is not running.
     """
 
@@ -98,7 +98,7 @@ class Feed:
         return sum(self._versions[recipe] for recipe in recipes) + self._start
 
     async def run(self) -> None:
-        """Watch until cancelled. Resumes after an outage; restarts after a compaction or a permission change."""
+        """Watch until cancelled. After a compaction, a permission change or another error, start a new watch."""
         backfill = _BACKFILL
         while True:
             try:
@@ -114,7 +114,8 @@ class Feed:
                 self.started.set()
                 await asyncio.sleep(1)
 
-            # The next watch begins at the current revision, because a backfill would record events twice.
+            # Once there are events, a backfill would record them twice. So the next watch begins at the current
+            # revision, and whatever happens until then is missed.
             if self.total:
                 self.gap = self.revision
                 backfill = 0
@@ -148,6 +149,7 @@ class Feed:
         """Read the published schemas, as far as they lie in the readable ranges."""
         after_schemas = SCHEMAS[:-1] + b"0"  # "0" follows "/"
         for start, end in self.ranges:
+            # Intersect the range with that of the schemas. An end of b"\0" means no upper bound.
             first = max(start, SCHEMAS)
             last = after_schemas if end == b"\0" else min(end, after_schemas)
             if first >= last:
@@ -158,7 +160,10 @@ class Feed:
                 self.schemas.add(item)
 
     async def _check_permissions(self) -> None:
-        """Raise when the user's permissions change. Servers check them only when a watch is created."""
+        """Raise `PermissionDenied` when the readable ranges change. Without a user, return immediately.
+
+        Servers check permissions only when a watch is created.
+        """
         while self._user is not None:
             await asyncio.sleep(_PERMISSION_INTERVAL)
             try:
@@ -189,11 +194,13 @@ class Feed:
             start = granted.key
             end = granted.range_end
 
+            # As a start, b"\0" is the first possible key. As an end, it means no upper bound.
             begins_before_namespace = start <= (namespace or b"\0")
             ends_after_namespace = end == b"\0" or (namespace and end > namespace + b"\xff")
             if begins_before_namespace and ends_after_namespace:
                 return [_EVERYTHING]
 
+            # Any other range counts only if it begins inside the namespace. It is cut off at the namespace's end.
             if start.startswith(namespace):
                 ends_inside = not end or end.startswith(namespace)
                 relative_end = end.removeprefix(namespace) if ends_inside else b"\0"
@@ -204,13 +211,14 @@ class Feed:
         return sorted(ranges)
 
     async def _watch(self, start: bytes, end: bytes, revision: int) -> None:
+        """Record the events of one `KeyRange`, beginning at `revision`, until the watch fails."""
         watch = self._client.watch(
             start, range_end=end or None, from_revision=revision, previous=True, on_compacted="raise"
         )
         async with watch:
             async for batch in watch:
                 for event in batch.events:
-                    now = time.time() if batch.revision > self._start else 0.0
+                    now = time.time() if batch.revision > self._start else 0.0  # 0 marks the backfill
                     self._record(event, now)
                 self.revision = max(self.revision, batch.revision)
 
@@ -250,6 +258,7 @@ class Feed:
             return
 
         stored = event.previous.value if event.previous else b""
+        # An instance that deregisters itself stores this state before it deletes its key.
         clean = b'"state":"leaving"' in stored
         self.departures.appendleft(Departure(service=service, id=clip(instance), time=now, clean=clean))
 

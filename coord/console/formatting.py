@@ -48,7 +48,7 @@ def duration(seconds: float) -> str:
 
 
 def schedule(text: str) -> str:
-    """Format the schedule of a periodic job. Intervals are given in seconds."""
+    """Format the schedule of a periodic job. An interval such as "7200 s" becomes "every 2 h"."""
     if (match := re.fullmatch(r"(\d{1,9}) s", text)) is None:
         return clip(text, 60)
 
@@ -75,7 +75,7 @@ def since(timestamp: float) -> Markup:
 
 
 def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
-    """Format a Unix time relative to now, with the absolute time as its tooltip."""
+    """Format a Unix time relative to now, with the absolute time as its tooltip. An implausible one is `unknown`."""
     if not timestamp or not 0 < timestamp < _YEAR_3000:
         return Markup('<span class="muted">{}</span>').format(unknown)
 
@@ -132,12 +132,13 @@ def sentence(text: str, limit: int = 400) -> str:
 
 
 def pretty(text: str) -> str:
-    """Indent a JSON object or array, unless that would alter a number or drop a duplicate field."""
+    """Indent a JSON object or array, unless that would change more than spaces, for example by rounding a number."""
     try:
         parsed = json.loads(text)
         if not isinstance(parsed, dict | list):
             return text
 
+        # Apart from spaces, encoding the value again must give the same text.
         compact = json.dumps(parsed, separators=(",", ":"), ensure_ascii=False)
         if compact.replace(" ", "") != text.replace(" ", ""):
             return text

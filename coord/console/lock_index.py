@@ -60,7 +60,7 @@ class LockIndex:
         return [item for item in items if item is not None]
 
     async def _read_range(self, start: bytes, end: bytes) -> list[KeyValue]:
-        """Read the contenders in a range, skipping the queues. The watch reports what changes between the pages."""
+        """Read the contenders in a range. The watch reports what changes between the pages."""
         contenders: list[KeyValue] = []
         while True:
             page = await self._client.range(start, range_end=end or None, limit=_PAGE, timeout=None)
@@ -68,6 +68,7 @@ class LockIndex:
             if not page.more:
                 return contenders
 
+            # Continue after the last key. If the page ends among the queues, skip the rest of their keys.
             last = page.items[-1].key
             if last.startswith(b"coord/queues/"):
                 start = b"coord/queues0"  # the first key after all queues
@@ -86,10 +87,11 @@ class LockIndex:
         if event.kind is EventKind.PUT and _may_contend(item.key, item.lease):
             self._items[item.key] = item
         else:
+            # The key was deleted, or overwritten with something that is not a contender.
             if not self.complete:
                 self._deleted.add(item.key)
             if self._items.pop(item.key, None) is None:
-                return
+                return  # the graph has not changed
 
         self._graph = None
         self._revision = item.mod_revision

@@ -47,7 +47,7 @@ class LostServices:
         self._losses.pop(service, None)
 
     def add(self, service: str, instance_id: str, stored: bytes, now: float) -> None:
-        """Remember that an instance with this stored value was lost."""
+        """Remember that an instance was lost, unless its stored value is not that of an instance."""
         try:
             address = str(json.loads(stored)["address"])
         except (ValueError, LookupError, TypeError, RecursionError):  # another program's key, and not an instance
@@ -69,11 +69,12 @@ class LostServices:
                 self.forget(service)
 
     async def _is_problem(self, loss: Loss) -> bool:
+        """Return whether a loss is recent, has left its service without instances, and is not covered by a drain."""
         if time.time() - loss.time > REMEMBERED_SECONDS:
             return False
 
-        # Other keys of a service, such as its drains, begin with "!". The range is from '"' to "0", which follow
-        # "!" and "/".
+        # Count the instances in the service's folder. Its other keys, such as drains, begin with "!", so the range
+        # begins with the next character, '"'. It ends with the folder: "0" follows "/".
         instance = loss.instance
         folder, _, _ = instance.key.rpartition(b"/")
         remaining = await self._client.range(folder + b'/"', range_end=folder + b"0", count_only=True)

@@ -37,7 +37,10 @@ class Values:
         return MASK
 
     def error(self, text: str, limit: int = 500, *, raised: bool = True) -> str:
-        """Format "Type: message". Without `raised`, the text is not an exception, so no part of it is a type."""
+        """Format "Type: message". While values are hidden, the type is still shown.
+
+        If `raised` is false, the text does not come from an exception, so all of it is treated as a value.
+        """
         if self.shown or not raised:
             return self.text(text, limit)
 
@@ -62,7 +65,7 @@ class Values:
         return clip(value, limit) if self.shows(key, value) else MASK
 
     def change(self, key: bytes, before: str | None, after: str | None, limit: int) -> tuple[str | None, str | None]:
-        """Format two values of a key. If they are long, the part that differs is kept."""
+        """Format the old and new value of a key; None stays None. Of long values, the part that differs is kept."""
         common_prefix = 0
         common_suffix = 0
         if before and after and max(len(before), len(after)) > limit:
@@ -94,14 +97,14 @@ def _common_length(first: str, second: str) -> int:
 
 
 def _excerpt(text: str, start: int, end: int, limit: int) -> str:
-    """Return a part of a text with some context. If it is too long, both of its ends are kept."""
+    """Return `text[start:end]` with some context. If that is longer than `limit`, its middle is left out."""
     start = max(0, start - _CONTEXT)
     end += _CONTEXT
     part = text[start:end]
     if len(part) > limit:
         part = f"{part[: limit // 2]}…{part[-limit // 2 :]}"
 
-    part = part.replace("\r", "␍")
+    part = part.replace("\r", "␍")  # makes a changed line ending visible
     if start > 0:
         part = "…" + part
     if end < len(text):

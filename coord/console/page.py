@@ -78,7 +78,7 @@ class PageRequest:
         return to_bytes(self.text(name))
 
     def number(self, name: str, base: int = 10) -> int:
-        """Return a parameter as a 64-bit integer, or 0.
+        """Return a parameter as a 64-bit integer, or 0 if it is missing or empty.
 
         Raises:
             UsageError: If it is not a 64-bit integer.
@@ -103,7 +103,7 @@ class PageRequest:
         return Paginated(items=items[offset : offset + size], offset=offset, total=len(items), size=size, param=param)
 
     def url(self, path: str, /, **params: object) -> str:
-        """Return the URL of a page. Parameters that are too long for a URL are dropped."""
+        """Return the URL of a page. If the parameters are too long for a URL, all of them are dropped."""
         query = encode_params(params)
         if 0 < len(query) < _MAX_URL:
             return f"{self.base}/{path}?{query}"

@@ -76,8 +76,10 @@ async def _from_replay(
         omits_undated = _count_undated(history) < _count_undated(whole)
         return replace(past, history=history, derived=derive(history), omits_undated=omits_undated)
 
+    # The selection is outdated once the history has another beginning or another last event.
     version = (whole.first_revision, whole.events[-1:])
-    return await _shared(page, select, version) or Past(percent=100)
+    selected = await _shared(page, select, version)
+    return selected or Past(percent=100)  # the replay is complete, but `select` is still running
 
 
 def _count_undated(history: EventHistory) -> int:

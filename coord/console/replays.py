@@ -44,11 +44,13 @@ class Replay:
     settled: asyncio.Event = field(default_factory=asyncio.Event)
 
     def falls_short_of(self, back_to: float | None) -> bool:
-        """Return whether another replay would come closer to a Unix time."""
+        """Return whether a new replay with this `back_to` would reach further into the past."""
         if back_to is None or back_to >= (self.back_to or math.inf):
             return False
         if self.history is None:
             return True
+
+        # Only a history that was cut off by the limit on revisions can be extended.
         return self.history.begins == "limit" and back_to < (self.history.first_time or 0)
 
     def advance(self, done: int, total: int) -> None:
@@ -107,7 +109,7 @@ class Replays:
         task.cancel()
 
     async def _run(self, name: str | None, replay: Replay) -> None:
-        """Replay a history, and then extend it with new events until cancelled."""
+        """Replay a history, and then extend it with new events until cancelled. An error is stored in `replay`."""
         try:
             async with self._turn:
                 replay.percent = 0

@@ -49,7 +49,10 @@ class SchemaIndex:
         return any(_has_secret(field) for field in self._fields(key))
 
     def is_plain(self, key: bytes, text: str) -> bool:
-        """Return whether all schemas that know a field accept the text as a number, a boolean or an enumeration."""
+        """Return whether the text is harmless: a number, a boolean or a member of an enumeration.
+
+        At least one schema must know the field, and all that do must accept the text.
+        """
         with suppress(*_MALFORMED):
             fields = [field for field in self._fields(key) if field]
             return bool(fields) and all(_accepts(field, text) for field in fields)
@@ -75,7 +78,7 @@ def _field(schema: Any, path: str) -> Any:
         return schema
 
     for name in path.split("/"):
-        if not schema or schema.get("writeOnly"):
+        if not schema or schema.get("writeOnly"):  # an unknown field, or a secret
             break
 
         # Of the unions, only "X or null" is followed. Any other counts as secret if one of its parts is.
@@ -110,6 +113,6 @@ def _accepts(schema: Any, text: str) -> bool:
     except ValueError:
         return False
 
-    if type(value) not in _TYPES.get(schema.get("type"), ()):
+    if type(value) not in _TYPES.get(schema.get("type"), ()):  # `isinstance` would count a bool as an int
         return False
     return all(holds(value, schema[name]) for name, holds in _LIMITS.items() if name in schema)

@@ -43,7 +43,7 @@ class BrowserSession:
 
     Attributes:
         certificate: Whether it may act as the user of the client certificate. This ends with any login or logout.
-        target: The page to return to after a login.
+        target: The page to return to after a login or a change of "Show values".
     """
 
     id: str = field(default_factory=lambda: secrets.token_urlsafe(32))
@@ -134,10 +134,11 @@ def refusal(method: str, headers: Headers, allowed_hosts: Collection[str], publi
         origins = [f"{public.scheme}://{public.netloc}"]
     else:
         origins = [f"http://{host}", f"https://{host}"]
-    if headers.get("origin", origins[0]).lower() not in origins:
+    if headers.get("origin", origins[0]).lower() not in origins:  # a request without the header passes
         return f"Cross-origin requests are not allowed. If the console is behind a proxy, {advice}"
 
-    # Another port of the same host counts as "same-site". Following a link is harmless, since GET changes nothing.
+    # Even "same-site" is refused, because it includes other ports of this host. "none" means that the user opened the
+    # URL directly. Following a link is harmless, since GET changes nothing.
     follows_link = method == "GET" and headers.get("sec-fetch-dest") == "document"
     if headers.get("sec-fetch-site", "none") not in ("same-origin", "none") and not follows_link:
         return "Cross-site requests are not allowed."

@@ -36,7 +36,10 @@ class Period:
 
     @property
     def revisions(self) -> tuple[int, int]:
-        """Its first and last revision. Nothing is known about the revisions in a gap."""
+        """Its first and last revision. The last is `_NOW` if it has not ended.
+
+        If it ends in a gap, its real end is unknown, so it gets no length.
+        """
         first = self.start.revision
         if self.end is None:
             return first, _NOW
@@ -64,16 +67,19 @@ class Timeline:
 
 
 def lay_out(tenures: Sequence[Tenure], since: float | None, until: float | None) -> Timeline | None:
-    """Draw the tenures that ended last, which come first. Return None if there are none."""
+    """Lay out the first `MAX_TENURES` tenures, or return None if there are none.
+
+    `tenures` must be sorted by their end, latest first. `since` and `until` are the Unix times to show, if any.
+    """
     periods = [period for tenure in tenures[:MAX_TENURES] for period in _periods(tenure)]
     if not periods:
         return None
 
     # The lock would seem free where tenures are left out, so the axis begins after them.
-    omitted = tenures[MAX_TENURES].ended if len(tenures) > MAX_TENURES else None
+    omitted_end = tenures[MAX_TENURES].ended if len(tenures) > MAX_TENURES else None
 
     # Give each revision a place on the axis: its time, or its rank if the times cannot be used.
-    events = [omitted, *(event for period in periods for event in (period.start, period.end))]
+    events = [omitted_end, *(event for period in periods for event in (period.start, period.end))]
     server_times = {event.revision: event.server_time for event in events if event}
     last_revisions = [period.revisions[-1] for period in periods]
     revisions = sorted({*server_times, *last_revisions})
@@ -81,14 +87,14 @@ def lay_out(tenures: Sequence[Tenure], since: float | None, until: float | None)
     places = dict(zip(revisions, times or range(len(revisions)), strict=True))
 
     # Choose the part of the axis to show.
-    first_revision = omitted.revision if omitted else revisions[0]
+    first_revision = omitted_end.revision if omitted_end else revisions[0]
     start = places[first_revision]
     end = places[revisions[-1]]
     requested_span = (until or math.inf) - (since or 0)
     if times and requested_span >= _MIN_SPAN:  # for a single moment, the tenures are drawn in full
         start = max(start, since or start)
         end = min(end, until or end)
-    min_span = _MIN_SPAN if times else 1
+    min_span = _MIN_SPAN if times else 1  # in seconds or in ranks; an axis of length 0 cannot be divided
     start = min(start, end - min_span)
 
     positions = {revision: _position(place, start, end) for revision, place in places.items()}
@@ -176,6 +182,7 @@ def _ticks(start: float, end: float) -> list[tuple[float, str]]:
         pattern = "%m-%d %H:%M"
 
     utc_offset = time.localtime(end).tm_gmtoff
+    # Round in local time, so that a step of a day falls on midnight.
     first_tick = math.ceil((start + utc_offset) / step) * step - utc_offset
     ticks = range(first_tick, math.floor(end) + 1, step)
     return [(_position(tick, start, end), time.strftime(pattern, time.localtime(tick))) for tick in ticks]

@@ -30,7 +30,7 @@ def parse_time(text: str) -> float | None:
         if ago := re.fullmatch(r"(\d{1,4}) ?(s|m|h|d)", text):
             count, unit = ago.groups()
             return time.time() - int(count) * _SECONDS[unit]
-        if re.match(r"\d\d?:", text):
+        if re.match(r"\d\d?:", text):  # begins with an hour
             return _most_recent(text)
         if (timestamp := datetime.fromisoformat(text).timestamp()) > 0:
             return timestamp

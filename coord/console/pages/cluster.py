@@ -24,6 +24,7 @@ async def cluster(page: PageRequest) -> dict[str, Any]:
     """Show the members and one page of leases."""
     client = page.client
     account = page.account
+    # The cache returns None for a result that is still being read.
     members, ids = await asyncio.gather(
         account.cache.get("members", lambda: _members(client), account.ticks),
         account.cache.get("leases", lambda: _lease_ids(client), account.ticks),
@@ -69,6 +70,7 @@ async def outage(client: aio.Client) -> dict[str, Any]:
         responses = (ServerStatus, PermissionDenied, AuthenticationFailed)  # a refusal is a response too
         responding = [isinstance(result, responses) for result in results]
         servers = [(endpoint, (), responds) for endpoint, responds in zip(client.endpoints, responding, strict=True)]
+        # Without the list of members the quorum is unknown, which the template recognizes by 0.
         return {"servers": servers, "responding": sum(responding), "quorum": 0}
 
     voters = [status for member, status in members if not member.learner]
@@ -125,7 +127,7 @@ async def _lease(client: aio.Client, lease: int) -> LeaseInfo:
 
 
 def _service(lease: LeaseInfo) -> str:
-    """Name the service or the recipe that a lease's keys belong to."""
+    """Name the service, queue or periodic job that the first keys of a lease belong to, or return ""."""
     keys = lease.keys[:_INSPECTED_KEYS]
     for key in keys:
         if key.startswith(SERVICES):

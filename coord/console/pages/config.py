@@ -56,7 +56,10 @@ async def config(page: PageRequest) -> dict[str, Any]:
 
 
 async def _processes(page: PageRequest) -> dict[str, Any]:
-    """List the processes that have the configuration open, those without its latest change first."""
+    """Return the variables for the processes that have the configuration open, those without its latest change first.
+
+    `status` is None if the user may not read their reports.
+    """
     try:
         status = await page.client.config(page.text("name")).status()
     except PermissionDenied:
@@ -105,7 +108,7 @@ async def _edit(page: PageRequest) -> Prompt:
     if not page.values.shows(_key(page, name), current):
         value = ""
         hint = "The current value is hidden. Enter a new one."
-    elif to_bytes(current).decode("utf-8", "replace") != current or "\0" in current:
+    elif to_bytes(current).decode("utf-8", "replace") != current or "\0" in current:  # not UTF-8, or has a NUL
         value = ""
         hint = "The current value is not text. Enter a new one."
     else:
@@ -137,12 +140,13 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     before = stored.texts.get(name)
 
     value = page.params.get("value")
+    # "edited" is set by `_edit`: the value comes from a text area, in which the browser normalizes line endings.
     if value is not None and "edited" in page.params:
         value = restore_line_endings(value, before or "")
     if value == before:
         raise UsageError("the field already has this value")
 
-    # The new value is the viewer's own input, so it is shown even while "Show values" is off.
+    # The new value is the viewer's own input, so it is shown even while "Show values" is off. A secret stays masked.
     key = _key(page, name)
     shown_values = replace(page.values, shown=True)
     if before is None or page.values.shows(key, before):
@@ -164,6 +168,7 @@ async def _confirm_save(page: PageRequest) -> Prompt:
         warning=await _check(page, {name: value}),
         diff=[(name, old, new)],
         command=_set_command(prefix, name, value, masked=new == MASK),
+        # Keep the revision of the edit dialog, if there was one, so that any change since then is a conflict.
         state={"revision": page.number("revision") or stored.revision, "value": value},
     )
 
@@ -221,6 +226,7 @@ def _conflict(fields: Sequence[str]) -> ConfigConflict:
 
 
 async def _confirm_rollback(page: PageRequest) -> Prompt:
+    """Show what a rollback to the revision in the parameter `to` would change."""
     stored = await _stored(page)
     target = page.number("to")
 
@@ -241,6 +247,7 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
 
 
 async def _rollback(page: PageRequest) -> str:
+    """Roll back to the revision `to`, unless the configuration has changed since the dialog was opened."""
     config = page.client.config(page.text("name"), author=_author(page))
     await _check_rollback(page)
 

@@ -40,6 +40,7 @@ async def history(page: PageRequest) -> dict[str, Any]:
 
     def matching(whole: EventHistory) -> list[HistoryEvent]:
         events = whole.select(text=page.text("q").strip()).events
+        # A gap may hide events of any group, so every group shows it.
         return [event for event in reversed(events) if event.action == "gap" or belongs(event)]
 
     loaded = await past.load(page, page.text("name") or None, matching)
@@ -67,7 +68,7 @@ async def lock_history(page: PageRequest) -> dict[str, Any]:
 
     def last_ended_first(whole: EventHistory) -> list[Tenure]:
         kind = page.text("kind")
-        kinds = ("lock", "election") if kind == "lock" else (kind,)  # they share their keys
+        kinds = ("lock", "election") if kind == "lock" else (kind,)  # locks and elections use the same keys
         tenures = [tenure for tenure in reversed(whole.tenures()) if not kind or tenure.kind in kinds]
         return sorted(tenures, key=_last_revision, reverse=True)
 

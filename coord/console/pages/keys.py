@@ -60,7 +60,10 @@ async def keys(page: PageRequest) -> dict[str, Any]:
 
 
 async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
-    """List a folder. Large subfolders are skipped; their size is derived from the number of keys after them."""
+    """List one page of a folder, from the key `start`. The page ends early if the time budget is used up.
+
+    Large subfolders are skipped; their size is derived from the number of keys after them.
+    """
     entries: dict[bytes, int] = {}
     end = _prefix_end(prefix)
     deadline = time.monotonic() + _TIME_BUDGET
@@ -69,11 +72,12 @@ async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
     remaining = 0  # the number of keys after the previous batch
 
     while True:
-        # All batches read one revision, so that their counts can be subtracted.
+        # All batches read the revision of the first, so that their counts can be subtracted. A key must not be empty,
+        # so the root folder begins at b"\0".
         batch = await client.range(start or b"\0", range_end=end, limit=_BATCH, keys_only=True, revision=revision)
         revision = revision or batch.header.revision
         if skipped:
-            entries[skipped] += remaining - batch.count
+            entries[skipped] += remaining - batch.count  # the number of keys that were skipped
         if entries and batch.items and time.monotonic() > deadline:
             return Listing(entries, next=start)
 
@@ -108,7 +112,10 @@ def _prefix_end(prefix: bytes) -> bytes:
 
 
 async def _versions(client: aio.Client, key: bytes, revision: int) -> list[KeyValue]:
-    """Return a key as of `revision` and its earlier values, newest first, back to its creation or to compaction."""
+    """Return a key as of `revision` (0 for now) and its earlier values, newest first.
+
+    They go back to its creation or to the last compaction, but there are at most `_VERSIONS`.
+    """
     versions: list[KeyValue] = []
     try:
         while len(versions) < _VERSIONS:
@@ -116,7 +123,7 @@ async def _versions(client: aio.Client, key: bytes, revision: int) -> list[KeyVa
             if item is None:
                 break
             versions.append(item)
-            if item.version == 1:
+            if item.version == 1:  # the write that created the key
                 break
             revision = item.mod_revision - 1
     except Compacted:

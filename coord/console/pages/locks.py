@@ -14,7 +14,7 @@ from coord.errors import LeaseNotFound, PermissionDenied
 
 
 async def locks(page: PageRequest) -> dict[str, Any]:
-    """List all locks, deadlocked and contended ones first."""
+    """List the locks that match the search, deadlocked and contended ones first."""
     index = page.account.feed.locks
     waits = [wait for cycle in index.cycles for wait in cycle]
     stuck = {wait.name for wait in waits}
@@ -105,6 +105,7 @@ def _roles(page: PageRequest, lease: int) -> dict[bytes, str]:
 
 
 async def _revoke(page: PageRequest) -> str:
+    """Revoke a lease. To break a lock, the parameters `key` and `fence` also identify its holder."""
     lease = page.number("lease", base=16)
     key = page.raw("key")
 

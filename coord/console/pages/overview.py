@@ -17,7 +17,7 @@ _SEVERITIES: Final = ("error", "warning", "info")
 
 
 async def overview(page: PageRequest) -> dict[str, Any]:
-    """Show problems first."""
+    """Show the findings, the totals, the locks that have waiters, and the rate of events."""
     account = page.account
     findings, inventory = await _survey(account)
     locks = account.feed.locks.graph.locks
@@ -34,6 +34,7 @@ async def counts(account: Account) -> dict[str, int]:
     """Return the numbers in the sidebar, by path."""
     findings, inventory = await _survey(account)
     problems = sum(finding.severity != "info" for finding in findings or ())
+    # "" is the path of the overview.
     numbers = {"": problems, "locks": len(account.feed.locks.graph.locks)}
 
     if inventory is not None:

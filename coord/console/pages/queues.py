@@ -91,7 +91,8 @@ async def queue_job(page: PageRequest) -> dict[str, Any]:
     name = page.text("name")
     job_id = page.raw("id").decode(errors="replace")
 
-    async def read() -> list[JobInfo]:  # the cache uses None for "still loading"
+    # A missing job is an empty list, because the cache returns None while it is still loading.
+    async def read() -> list[JobInfo]:
         job = await page.client.queue(name).job(job_id, timeout=60)
         return [job] if job else []
 
@@ -100,7 +101,7 @@ async def queue_job(page: PageRequest) -> dict[str, Any]:
 
 
 async def job(page: PageRequest) -> dict[str, Any]:
-    """Show the runs of one periodic job, and the locks that its current run is waiting for."""
+    """Show the runs of one periodic job, and the first locks that a process is waiting for while it runs the job."""
     status = await page.client.periodic_job(page.text("name")).status()
     running = {(run.by.host, run.by.pid) for run in status.runs if run.outcome.value == "running"}
 
@@ -138,6 +139,7 @@ def _simple(group: str, verb: str, *, text: str, done: str, call: Callable[[Page
 
 
 async def _confirm_retry(page: PageRequest) -> Prompt:
+    """Ask whether to retry the dead job `id`, or without that parameter all dead jobs."""
     name = page.text("name")
     job_id = page.text("id")
     depth = await page.client.queue(name).depth()
@@ -154,6 +156,7 @@ async def _confirm_retry(page: PageRequest) -> Prompt:
 
 
 async def _retry(page: PageRequest) -> str:
+    """Retry the dead job `id`, or without that parameter all dead jobs."""
     name = page.text("name")
     queue = page.client.queue(name)
     if selected := page.text("id"):

@@ -49,6 +49,7 @@ async def _summaries(account: Account) -> dict[str, ServiceSummary] | None:
     def read() -> dict[str, ServiceSummary]:
         instances = account.blocking_client.instances(timeout=60)
         summaries: dict[str, ServiceSummary] = {}
+        # Unavailable instances come first.
         for instance in sorted(instances, key=lambda instance: instance.available):
             if instance.service not in summaries:
                 summaries[instance.service] = ServiceSummary(name=instance.service, instances=[], states=Counter())
