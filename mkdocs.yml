@@ -84,30 +84,31 @@ nav:
       - getting-started/tutorial.md
 
   - Guides:
-      - guides/patterns.md
-      - Locks:
+      - Locks and elections:
           - guides/lock.md
+          - guides/election.md
           - guides/lock-types.md
           - guides/lock-graph.md
-      - Leaders and jobs:
-          - guides/election.md
+      - Services and configuration:
+          - guides/registry.md
+          - guides/config.md
+      - Queues and topics:
           - guides/queue.md
+          - guides/topic.md
+      - Periodic and one-time jobs:
           - guides/every.md
           - guides/once.md
-          - guides/partitioner.md
-          - guides/progress.md
-      - Services:
-          - guides/registry.md
-          - guides/membership.md
-      - Configuration and data:
-          - guides/config.md
+      - Shared data:
           - guides/keys.md
           - guides/watches.md
           - guides/leases.md
           - guides/counters.md
-      - Messaging and synchronization:
-          - guides/topic.md
+      - More recipes:
+          - guides/patterns.md
           - guides/barriers.md
+          - guides/partitioner.md
+          - guides/membership.md
+          - guides/progress.md
       - Using the client:
           - guides/client.md
           - guides/timeouts.md
@@ -146,9 +147,6 @@ nav:
           - operations/deployment.md
           - operations/console.md
           - operations/doctor.md
-          - operations/proxies.md
-          - operations/kubernetes.md
-          - operations/v2.md
 
       - Migration:
           - migration/index.md
@@ -157,6 +155,12 @@ nav:
           - migration/etcd3.md
           - migration/filelock.md
           - migration/postgresql.md
+
+      - Compatibility with etcd:
+          - Differences from etcd: reference/compatibility.md
+          - operations/proxies.md
+          - operations/kubernetes.md
+          - operations/v2.md
 
   - Concepts:
       - concepts/leases.md
@@ -168,26 +172,26 @@ nav:
 
   - Reference:
       - Python API:
-          - reference/api/client.md
           - reference/api/locks.md
           - reference/api/elections.md
-          - reference/api/jobs.md
           - reference/api/services.md
           - reference/api/configuration.md
-          - reference/api/data.md
           - reference/api/queues.md
+          - reference/api/jobs.md
+          - reference/api/data.md
           - reference/api/barriers.md
+          - reference/api/client.md
           - reference/api/asyncio.md
           - reference/api/ops.md
           - reference/api/events.md
           - reference/api/testing.md
           - reference/api/integrations.md
-      - reference/failover.md
       - reference/lock-behavior.md
-      - reference/callbacks.md
       - reference/registry.md
       - reference/config.md
       - reference/queues.md
+      - reference/failover.md
+      - reference/callbacks.md
       - reference/errors.md
       - reference/logs.md
       - reference/probes.md
@@ -198,7 +202,6 @@ nav:
       - reference/server-flags.md
       - reference/server-behavior.md
       - reference/stored-keys.md
-      - reference/compatibility.md
       - reference/systems.md
       - reference/security.md
       - reference/dependencies.md

@@ -14,15 +14,15 @@ from coord.cli.parsing import Group
 if TYPE_CHECKING:
     from coord.types import PeriodicJob
 
-app = Group(help="Inspect, pause and trigger periodic jobs.")
+app = Group(help="Inspect, pause and trigger periodic jobs. For the jobs of a queue, see coord queue.")
 
-_name_argument = click.argument("name", help="Name of the job.")
+_name_argument = click.argument("name", help="Name of the periodic job.")
 
 
 @app.command("list", example="coord jobs list")
 @click.pass_obj
 def list_jobs(options: Options) -> None:
-    """List the jobs with their last and next runs."""
+    """List the periodic jobs with their last and next runs."""
     client = options.connect()
     rows = [_summary(client.periodic_job(name)) for name in client.inventory(locks=False).jobs]
     columns = ("name", "schedule", "paused", "processes", "last_run", "outcome", "next_run")
@@ -98,6 +98,6 @@ def _job(options: Options, name: str) -> PeriodicJob:
     """Return the job with this name, or exit with status 1 if there is none."""
     client = options.connect()
     if name not in client.inventory(locks=False).jobs:
-        output.problem(f"coord jobs: no job is named {name!r}; see coord jobs list")
+        output.problem(f"coord jobs: no periodic job is named {name!r}; see coord jobs list")
         sys.exit(1)
     return client.periodic_job(name)
