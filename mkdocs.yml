@@ -190,6 +190,9 @@ nav:
       - reference/registry.md
       - reference/config.md
       - reference/queues.md
+      - reference/counters.md
+      - reference/history.md
+      - reference/client-behavior.md
       - reference/failover.md
       - reference/callbacks.md
       - reference/errors.md
