@@ -194,6 +194,7 @@ nav:
       - reference/history.md
       - reference/client-behavior.md
       - reference/failover.md
+      - reference/integrations.md
       - reference/callbacks.md
       - reference/errors.md
       - reference/logs.md
