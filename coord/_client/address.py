@@ -69,7 +69,7 @@ def parse(url: str) -> Target:
     """
     endpoints: list[Endpoint] = []
     users: set[tuple[str, str | None]] = set()
-    scheme = ""
+    scheme = ""  # that of the previous endpoint
     pieces = url.rstrip().removesuffix(",").split(",")  # templates often leave a comma at the end
     for piece in map(str.strip, pieces):
         if not piece:

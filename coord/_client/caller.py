@@ -47,7 +47,7 @@ class AsyncCaller:
     async def stream(
         self, method: Method, request: Any, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[Any]:
-        """Iterate over a server stream. It is not resumed if the connection breaks."""
+        """Iterate over a server stream. `timeout` covers all of it. It is not resumed if the connection breaks."""
         self._server.check_process()
         deadline, _ = retry.limits(timeout, self._timeout, clock.now())
         opened = await self._connection.open_stream(
@@ -58,14 +58,17 @@ class AsyncCaller:
             while deadline is None or clock.now() < deadline:
                 if (message := await opened.receive(deadline)) is not None:
                     yield message
-            opened.attempts.give_up(TransportError(TIMED_OUT), clock.now())
+            opened.attempts.give_up(TransportError(TIMED_OUT), clock.now())  # raises
         except StreamEnded:
             return
         finally:
             opened.cancel()
 
     def shared_timeout(self, timeout: Timeout) -> Callable[[], float | None]:
-        """Return a function that computes the time left for a series of calls. None and 0 apply per call."""
+        """Return a function that computes the time left for a series of calls.
+
+        A timeout of None (no limit) or 0 (a single attempt) is passed on to each call unchanged.
+        """
         seconds = timeout_seconds(timeout, self._timeout)
         if not seconds:
             return lambda: seconds

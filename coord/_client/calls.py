@@ -68,6 +68,7 @@ class Call(NamedTuple, Generic[T]):
             OutcomeUnknown: If an earlier attempt may have been applied and no server is responding.
             CoordError: `error` in all other cases.
         """
+        # "unanswered" counts the failed attempts that may have been applied.
         if self.done_error is None or not error.facts.get("unanswered"):
             raise error
         if isinstance(error, (CallTimeout, Unavailable)):
@@ -109,7 +110,8 @@ def delete(op: Delete, namespace: bytes = b"") -> Call[DeleteResult]:
 
 
 def delete_each(keys: Sequence[bytes], namespace: bytes = b"", conditions: tuple[Compare, ...] = ()) -> Call[int]:
-    """Delete these keys in one transaction. The result is the number of keys that were deleted."""
+    """Delete these keys atomically if the conditions hold. The result is the number of keys that were deleted."""
+    # A single key needs no transaction.
     if len(keys) == 1 and not conditions:
         request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
         return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True, repeatable=True)

@@ -23,6 +23,7 @@ def common_name(pem: bytes) -> str:
     """Return the common name of the first certificate, or an empty string. As in etcd, the last of several counts."""
     try:
         names = []
+        # The subject is a list of groups of attributes. Each attribute is a pair of an identifier and a value.
         for _, group in _elements(_fields(pem)[_SUBJECT]):
             for _, attribute in _elements(group):
                 (_, kind), (_, value) = _elements(attribute)
@@ -58,7 +59,7 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     while der:
         tag = der[0]
         length = der[1]
-        start = 2
+        start = 2  # of the content
         if length & _LONG_LENGTH:
             start += length - _LONG_LENGTH
             length = int.from_bytes(der[2:start])

@@ -180,6 +180,7 @@ class LocalServer:
                 includes the server's log.
         """
         deadline = time.monotonic() + timeout
+        # Only a server that has had the full time has failed to start. Otherwise the call merely times out.
         timeout_error = LocalServerError if timeout >= START_TIMEOUT else CallTimeout
 
         try:
@@ -307,7 +308,7 @@ class LocalServer:
         return files.is_locked(self.directory / "data.lock")
 
     def _start(self, deadline: float, timeout_error: type[CoordError]) -> None:
-        """Start a server and wait until it accepts connections.
+        """Start a server and wait until it accepts connections. The caller holds start.lock.
 
         If an earlier call started a server that is not ready yet, wait for that one. A call with a short timeout must
         not kill it, or a series of such calls would keep killing each other's servers.
@@ -319,6 +320,7 @@ class LocalServer:
         earlier = _children.get(self.directory)
         child = earlier
         while not self._connects():
+            # The process has exited. That is a failure only if this call started it and no other server has the data.
             if child is not None and child.poll() is not None:
                 if child is not earlier and not self._data_locked():
                     raise LocalServerError(f"the local server exited with status {child.returncode}{excerpt()}")
@@ -331,7 +333,7 @@ class LocalServer:
                     child = self._spawn(log)
 
             if time.monotonic() > deadline:
-                if child is not None and timeout_error is LocalServerError:
+                if child is not None and timeout_error is LocalServerError:  # it has had all of `START_TIMEOUT`
                     child.kill()
                     child.wait()
                 raise timeout_error(f"the local server was not ready in time{excerpt()}")
@@ -359,7 +361,7 @@ class LocalServer:
                 "set COORD_ENDPOINTS, or use coord.configure('embedded://PATH') if it has only one process"
             )
 
-        # The server must not notify systemd on behalf of this process.
+        # Leave out the variables that configure an etcd server, and the socket for notifying this process's systemd.
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "NOTIFY_SOCKET"))
         }

@@ -130,7 +130,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
         NotConfigured: If no endpoint is given and the local server is not allowed.
         LocalServerError: If an embedded server could not start, or the local server's directory is not private.
     """
-    use_variables = url is None
+    use_variables = url is None  # the environment's credentials are only for the environment's endpoints
     if url is None:
         url = endpoints_from_environment()
 

@@ -121,7 +121,7 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
 
 
 def _load_client_certificate(context: ssl.SSLContext, cert: PathOrPem, key: PathOrPem) -> None:
-    """Load a certificate and its key into `context`, from a temporary copy of both.
+    """Load a certificate and its key into `context`, from a temporary copy of both if that can be written.
 
     OpenSSL reads only files. A combined copy also covers bytes, pipes, and a chain that is stored with the key.
     """
@@ -149,6 +149,7 @@ def _no_passphrase() -> str:
 
 
 def _stamp(source: PathOrPem | None) -> int:
+    """Return the modification time of a file, to detect a change. It is 0 if there is no file."""
     if source is None or isinstance(source, bytes):
         return 0
     try:

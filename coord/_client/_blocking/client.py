@@ -146,7 +146,9 @@ class Client(ClientBase, Recipes):
         most, even if the servers are unreachable, and continues if it is interrupted. However, it waits indefinitely
         for a running `every` or `leader_only` function.
         """
-        fork.generation()  # after a fork without hooks, closing would wait for the parent's threads
+        # Called for its effect: it resets a child that was forked without Python's hooks. Otherwise closing would wait
+        # for the parent's threads.
+        fork.generation()
 
         # Each part needs the later ones to clean up. All of them are closed, even if one fails or is interrupted.
         try:
@@ -402,7 +404,7 @@ class Client(ClientBase, Recipes):
         deadline = None if seconds is None else backend.now() + seconds
 
         session = run_blocking(backend.session(ttl_seconds(ttl), deadline=deadline))
-        session.pinned = True
+        session.pinned = True  # the application may attach keys that the keeper does not know
         return Session(session)
 
     @property
@@ -455,6 +457,7 @@ class Client(ClientBase, Recipes):
         """
         check_callback(callback, ["health"])
 
+        # Adapt the callback to the coroutine function that `health_listener` awaits for each change.
         call_callback = partial(call_listener, callback)
         notify = partial(as_coroutine(call_in_subtask), call_callback)
         task = self._background(health_listener(self._reset_detector.monitor, notify), name="listener")
@@ -564,7 +567,7 @@ class Client(ClientBase, Recipes):
         """Return the status of an endpoint, by default the one in use.
 
         Raises:
-            RequestError, ClosedError: If the request fails.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         chosen = self._caller.endpoint(endpoint)
         return self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
@@ -575,7 +578,7 @@ class Client(ClientBase, Recipes):
         With `serializable`, one member responds by itself. That works without a quorum, but may be out of date.
 
         Raises:
-            RequestError, ClosedError: If the request fails.
+            RequestError, ClusterReset, ClosedError: If the request fails.
         """
         return self._caller.run(calls.members(linearizable=not serializable), timeout)
 

@@ -82,6 +82,7 @@ class ResetDetector:
         if sent_epoch != epoch.number:
             return  # the loss has already been reported
 
+        # An ID or a term of 0 is unknown. A response that is not linearizable may come from a member that lags.
         if cluster_id and epoch.cluster_id and cluster_id != epoch.cluster_id:
             text = f"another cluster responded: its ID is {cluster_id:x}, expected {epoch.cluster_id:x}"
         elif linearizable and revision < sent_revision:
@@ -89,6 +90,7 @@ class ResetDetector:
         elif linearizable and 0 < term < sent_term:
             text = f"the cluster went back in time: term {term} after seeing {sent_term}"
         else:
+            # The history is intact. Record the header; `heappushpop` keeps the larger value.
             epoch.cluster_id = epoch.cluster_id or cluster_id
             if linearizable:
                 heappushpop(epoch.revision, revision)
@@ -120,7 +122,7 @@ class ResetDetector:
         self._replace(epoch, successor, lost)
 
     def _replace(self, old: _Epoch, new: _Epoch, lost: ClusterReset) -> bool:
-        """End an epoch. Returns False if another thread ended it first."""
+        """End an epoch and notify the listeners. Return False, without notifying, if another thread ended it first."""
         # Every caller installs the winner's epoch, because the winner may be interrupted before it has done so.
         successor = old.successor.fill(new)
         if self._epoch is old:

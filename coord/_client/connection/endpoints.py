@@ -72,6 +72,7 @@ class Endpoints:
             if current is not None and current not in avoid:
                 return current
 
+            # Choose at random among those that are not resting, or else the one whose rest ends first.
             rests = self._rests
             untried = [endpoint for endpoint in rests if endpoint not in avoid] or self.all
             rested = [endpoint for endpoint in untried if rests[endpoint].until <= now]
@@ -88,14 +89,14 @@ class Endpoints:
             self._rests[endpoint] = _Rest()
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
-        """Record that the endpoint did not respond."""
+        """Record that the endpoint did not respond: it rests for a while, and is no longer the current one."""
         with self._lock:
             rest = self._rests.get(endpoint)
             # Many calls fail together when a connection breaks. They count as one failure.
             if rest is not None and rest.until <= now:
                 rest.failures += 1
                 seconds = exponential_delay(rest.failures, REST_FIRST, REST_LIMIT)
-                rest.until = now + seconds * (0.5 + self._rng.random() / 2)
+                rest.until = now + seconds * (0.5 + self._rng.random() / 2)  # jitter: 50 to 100% of the delay
 
             if self.current == endpoint:
                 self.current = None

@@ -78,7 +78,10 @@ class HealthMonitor:
         return self._outage.get()
 
     def failed(self, error: CoordError, now: float, servers: str) -> None:
-        """Report a request that got no response from any server."""
+        """Report a request that got no response. An outage of `SUSPENDED_SECONDS` is logged once.
+
+        It then also makes a healthy client SUSPENDED. `servers` names the endpoints in the log message.
+        """
         outage = self._outage.fill(Outage(first=now, last=now, reason=error))
         outage.last = now
         if not isinstance(error, TRANSIENT):
@@ -95,7 +98,7 @@ class HealthMonitor:
             log_queue.add(logger, logging.WARNING, text, servers, now - outage.first, outage.reason)
 
     def answered(self, now: float, servers: str) -> None:
-        """Report a response or a watch event."""
+        """Report a response or a watch event, which ends any outage. `servers` names the endpoints in the log."""
         self.steady = True
         outage = self._outage.take()
 

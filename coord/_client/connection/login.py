@@ -22,7 +22,7 @@ TOKEN_RENEWAL_SHARE: Final = 0.1
 
 
 class Login:
-    """User, password and token. Changed only under the connection's login lock.
+    """User, password and token. A new token is fetched only under the connection's login lock.
 
     A simple token expires a few minutes after its last use and a JWT at a fixed time; both are invalidated when users
     change. An invalid-token error triggers a single login shared by all affected calls. The token's age is also
@@ -54,6 +54,7 @@ class Login:
         Raises:
             AuthenticationFailed: If the password cannot be read.
             Unavailable: If the reason is a lack of file descriptors.
+            UsageError: If the function raises it.
         """
         try:
             if isinstance(self.password, Path):
@@ -118,7 +119,7 @@ def jwt_expiry(token: str) -> float | None:
         return None
 
     _header, payload, _signature = parts
-    padding = "=" * (-len(payload) % 4)
+    padding = "=" * (-len(payload) % 4)  # a JWT omits the padding that the decoder requires
     try:
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))
     except (binascii.Error, ValueError):

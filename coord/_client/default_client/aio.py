@@ -76,7 +76,10 @@ def discard_ended_loops() -> None:
 
 
 def _mark_closed_at_exit() -> None:
-    """Suppress the unclosed-client warning, because applications are not expected to close a default client."""
+    """Mark the default clients of closed loops as closed, because applications are not expected to close them.
+
+    This suppresses the warning about an unclosed client.
+    """
     # The clients stay referenced: the garbage collector could finalize their sockets first, which also warns.
     for loop in live_keys(loop_clients):
         if loop.is_closed():
@@ -130,7 +133,7 @@ class _BoundOnFirstUse:
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 
     def __call__(self) -> AsyncClient:
-        if overrides or temporary_servers:
+        if overrides or temporary_servers:  # the object can outlive a test's or a lifespan's client
             return default_client()
 
         loop = _running_loop()
@@ -149,6 +152,7 @@ def default_or_later() -> AsyncClient | AsyncDefaultClient:
     loop = asyncio._get_running_loop()
     if loop is not None:
         # A running loop does not mean that the settings are known: uvicorn imports the application in it.
+        # The key None selects the client that has the settings of `configure`.
         client = loop_clients.get(loop, {}).get(None)
         if overrides or (client and not client.closed):
             return default_client()

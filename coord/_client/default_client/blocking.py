@@ -92,12 +92,12 @@ def configure(
 
         # Repeating the current settings is allowed at any time. Changing them is not.
         used = clients_in_use()
-        current = merged(configured) if used else configured
+        current = merged(configured) if used else configured  # a client in use also has the environment's namespace
         if settings == current:
             return
         if used:
             raise already_in_use(used[0])
-        if b"\0" in settings["namespace"]:
+        if b"\0" in settings["namespace"]:  # it could not be exported as an environment variable
             raise UsageError("the namespace of the default client must not contain a null byte")
 
         if _default is not None:
@@ -132,7 +132,8 @@ def temporary_server(url: str) -> Iterator[None]:
     finally:
         with _lock:
             temporary, _ = _swap_default(saved_client, in_use=was_in_use)
-            _move_loop_clients(old_key=None, new_key=object())  # they are discarded when their loops have ended
+            # Retire the loops' temporary clients, which are discarded when their loops have ended.
+            _move_loop_clients(old_key=None, new_key=object())
             _move_loop_clients(old_key=saved_key, new_key=None)
             temporary_servers.remove(url)
 
@@ -319,7 +320,11 @@ def _settings_for_children() -> dict[str, Any]:
 
 
 def _adopt(settings: dict[str, Any]) -> inheritance.Handover:
-    """Apply the parent's settings in a worker. Importing the main module there may have configured or used coord."""
+    """Apply the parent's settings in a worker. Importing the main module there may have configured or used coord.
+
+    This is called to unpickle the parent's `Handover`. It returns the worker's own, which takes its place.
+    """
+    # If the parent's password function could not be pickled, keep the one that the worker has configured itself.
     if settings.get("password") is inheritance.missing_password and "password" in configured:
         settings["password"] = configured["password"]
 
@@ -333,7 +338,7 @@ def _adopt(settings: dict[str, Any]) -> inheritance.Handover:
     for client in used:
         folder = client._server_address.folder
         wanted_namespace = settings.get("namespace", client.namespace)
-        if not wanted_namespace:
+        if not wanted_namespace:  # as in `Client`, an empty namespace means that of the folder
             wanted_namespace = folder.namespace if folder else b""
         is_same_server = same_server(wanted_url or shared_url(client), shared_url(client))
         if not is_same_server or wanted_namespace != client.namespace:

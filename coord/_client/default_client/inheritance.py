@@ -65,6 +65,7 @@ class Handover:
         multiprocessing.current_process()._config["coord"] = self  # type: ignore[attr-defined]  # see above
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as the call ``adopt(settings)``, with the settings at the time at which the worker is started."""
         import pickle
 
         settings = self._settings()

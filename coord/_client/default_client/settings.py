@@ -109,7 +109,10 @@ def same_keys(one: Any, other: Any) -> bool:
 
 
 def merged(known: dict[str, Any], **given: Any) -> dict[str, Any]:
-    """Return the current settings merged with the non-None arguments. Drop credentials if the server changes."""
+    """Return the `known` settings merged with the non-None arguments. Drop credentials if the server changes.
+
+    The result always has a namespace, as bytes: by default that of the environment.
+    """
     url = given.get("url")
     if url is not None and not same_server(url, known.get("url") or endpoints_from_environment()):
         known = {name: known[name] for name in ("namespace", "timeout") if name in known}

@@ -33,7 +33,7 @@ async def find_namespaces(backend: Backend, limit: int, deadline: float | None) 
             try:
                 page = await backend.range(request, deadline=deadline)
             except PermissionDenied:
-                break
+                break  # `more` stays true, so the search counts as incomplete
 
             for item in page.items:
                 position = item.key + b"\0"

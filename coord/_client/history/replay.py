@@ -30,7 +30,7 @@ async def async_replay(
     back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
-    """See `Client.history`."""
+    """Replay the history, starting again after a compaction or a broken stream. See `Client.history`."""
     if isinstance(max_revisions, Default):
         max_revisions = REVISIONS_FOR_ALL if scope.name is None else REVISIONS_FOR_ONE
     if max_revisions is not None:
@@ -86,12 +86,12 @@ async def _async_attempt(
 
 
 async def _revision_before(scope: Scope, time: float, revision: int, current: int) -> int:
-    """Go back from `revision` in growing steps, to one that is older than `time` or has no time."""
+    """Go back from `revision` in growing steps, to one that is older than `time` or has no time, or to the first."""
     while revision > 1:
         times = await scope.times(revision, revision)
         written_at = times.of(revision)
         is_recent = written_at and written_at >= time
         if not is_recent:
             break
-        revision = max(1, revision - (current - revision + 1) // 2)
+        revision = max(1, revision - (current - revision + 1) // 2)  # half as far again from the present
     return revision

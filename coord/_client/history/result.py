@@ -127,6 +127,8 @@ class EventHistory:
                 raise UsageError("a time range needs the times of revisions, which this server does not record")
             start = -math.inf if since is None else since
             end = math.inf if until is None else until
+
+            # Also keep all events of the tenures that overlap the range.
             tenures = replace(self, events=events).tenures()
             present = {_identity(tenure.requested) for tenure in tenures if self._overlaps(tenure, start, end)}
             events = tuple(event for event in events if _is_within(event, start, end) or _identity(event) in present)
@@ -137,7 +139,7 @@ class EventHistory:
 
     def _overlaps(self, tenure: Tenure, start: float, end: float) -> bool:
         """Return whether a tenure is known to overlap the range of time."""
-        began = tenure.requested.server_time or self.first_time
+        began = tenure.requested.server_time or self.first_time  # an undated one began before the times do
         ended = math.inf if tenure.ended is None else tenure.ended.server_time
         if began is None or ended is None:
             return False
@@ -154,7 +156,7 @@ class EventHistory:
                 tenures[position] = replace(tenures[position], ended=event)
 
         for event in self.events:
-            if _is_gap(event):
+            if _is_gap(event):  # any tenure may have ended unnoticed, so all of them end here
                 for identity in list(current):
                     end(identity, event)
             if event.kind not in CONTENDED:
@@ -173,6 +175,7 @@ class EventHistory:
                     Tenure(kind=event.kind, name=event.name, who=event.who, fence=event.fence, requested=event)
                 )
 
+            # Any event other than a request or a wait shows that the process holds.
             tenure = tenures[current[identity]]
             if tenure.acquired is None and event.action not in ("requested", "waiting"):
                 tenures[current[identity]] = replace(tenure, who=event.who, acquired=event)

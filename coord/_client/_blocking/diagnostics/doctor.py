@@ -70,7 +70,7 @@ class Doctor:
         self._statuses: list[ServerStatus] = []
 
     def run(self, graph: LockGraph | None, hashes: bool) -> list[Finding]:
-        """Return the findings, most severe first."""
+        """Return the findings, most severe first. `graph` and `hashes` are as for `Client.doctor`."""
         try:
             if self._check_servers() and self._check_reads():
                 self._check_authentication()
@@ -100,7 +100,10 @@ class Doctor:
         return sorted(self._findings, key=lambda finding: SEVERITIES.index(finding.severity))
 
     def _check_servers(self) -> bool:
-        """Check the configured endpoints, then the other members. Return False unless one cluster responds."""
+        """Check the configured endpoints, then the other members.
+
+        Return False if no endpoint responds, or if the servers belong to different clusters.
+        """
         results = {endpoint.address: self._status(endpoint.address) for endpoint in self._settings.endpoints}
         reachable = any(_has_responded(result) for result in results.values())
         for address, result in results.items():
@@ -180,7 +183,7 @@ class Doctor:
             self._findings += check_alarms(alarms)
 
     def _check_reads(self) -> bool:
-        """Time linearizable reads, which need a quorum. Return False if they fail."""
+        """Time linearizable reads, which need a quorum. Report failed or slow reads; return False if they fail."""
         backend = self._client._backend
         durations = []
         try:
@@ -246,6 +249,7 @@ class Doctor:
         self._findings += check_namespaces(as_text(self._caller.namespace), namespaces, complete)
 
     def _check_queue(self, name: str) -> None:
+        """Check a queue for dead jobs and a pause, and then whether its waiting jobs make progress."""
         queue = Queue(self._client, name)
         depth = queue.depth()
         paused = queue.is_paused()
@@ -255,6 +259,7 @@ class Doctor:
             return
 
         retrier = Retrier(self._client._backend, client_deadline(self._client, DEFAULT))
+        # Jobs may be waiting behind slow ones or, if none is running, for lack of a consumer.
         if depth.taken:
             stall = run_blocking(find_stall(QueueKeys(name), BACKLOG_SECONDS, retrier))
             self._findings += check_stall(name, stall)

@@ -27,7 +27,8 @@ from coord.recipes.locks.graph import graph_of_keys, list_keys
 
 
 def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_locks: bool) -> Inventory:
-    """Read the inventory."""
+    """Read the inventory. `timeout` applies to each step. Without `find_locks`, it has no locks or elections."""
+    # This read only provides the current revision.
     result = run_blocking(backend.range(Get(ROOT), deadline=call_deadline(backend, timeout)))
     revision = result.header.revision
 
@@ -45,6 +46,7 @@ def read_inventory(caller: Caller, backend: Backend, timeout: Timeout, *, find_l
     names["locks"] = tuple(sorted({lock.name for lock in locks}))
     names["elections"] = tuple(election.name for election in elections)
 
+    # The name of a configuration is also the prefix of its fields.
     prefixes: dict[str, tuple[bytes, ...]] = {kind: (prefix,) for kind, prefix in PREFIXES.items()}
     prefixes["configs"] += tuple(name.encode() for name in names["configs"])
     prefixes["locks"] = SHARED_LOCKS + lock_prefixes(locks)
@@ -62,9 +64,11 @@ def lock_keys(caller: Caller, backend: Backend, revision: int, timeout: Timeout)
     keys: list[bytes] = []
     complete = True
     if unreserved_count > MAX_SCANNED_KEYS:
+        # These ranges are too large to list. Every contender has a lease, so find their keys through the leases.
         ranges = []
         keys, complete = leased_keys(caller, timeout)
 
+    # Read/write locks and semaphores have prefixes of their own, which are always listed.
     shared_ranges = [(prefix, prefix_end(prefix)) for prefix in SHARED_LOCKS]
     for start, end in (*ranges, *shared_ranges):
         _, listed = run_blocking(list_keys(backend, start, end, revision, call_deadline(backend, timeout)))

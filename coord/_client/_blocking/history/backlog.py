@@ -40,7 +40,7 @@ class Backlog:
         self._reached: dict[int, int] = {}  # the revision that each confirmed watcher has reached, by watch ID
 
     def read(self, ranges: Sequence[KeyRange], on_progress: Callable[[int], None]) -> list[WatchEvent]:
-        """Return the changes in order of revision.
+        """Return the changes in order of revision. `on_progress` is called with the revision reached so far.
 
         Raises:
             Compacted: If the revisions were compacted in the meantime.
@@ -78,16 +78,18 @@ class Backlog:
                 ask_at = clock.now() + ASK_SECONDS
 
             reply: rpc_pb2.WatchResponse | None = stream.receive(clock.now() + ASK_SECONDS)
-            if reply is None:
+            if reply is None:  # nothing has arrived
                 if deadline is not None and clock.now() > deadline:
                     raise CallTimeout(f"the server did not continue the replay for {self._silence:g} s")
             elif reply.canceled:
                 raise _cancellation(reply, self._connection.core.user)
             elif reply.created or (reply.events and self._reached[reply.watch_id] < self._until):
+                # A confirmation, or events of a watcher that has not finished.
                 on_progress(self._add(reply))
                 deadline = self._deadline()
                 quiet_at = clock.now() + quiet
             elif reply.header.revision >= self._until and clock.now() >= quiet_at:
+                # A progress report, or events beyond the last revision.
                 if reply.watch_id == _ALL_WATCHERS:
                     return
                 self._reached[reply.watch_id] = self._until  # the gRPC proxy reports progress for each watcher

@@ -25,7 +25,7 @@ def replay(
     back_to: float | None,
     on_progress: Callable[[int, int], object] | None,
 ) -> EventHistory:
-    """See `Client.history`."""
+    """Replay the history, starting again after a compaction or a broken stream. See `Client.history`."""
     if isinstance(max_revisions, Default):
         max_revisions = REVISIONS_FOR_ALL if scope.name is None else REVISIONS_FOR_ONE
     if max_revisions is not None:
