@@ -77,9 +77,12 @@ class _ServiceChannel:
         self._current = _Connection()
 
     def _newest(self) -> Any:
-        """Return the gRPC channel, or None if no instance has been seen yet or the service is drained."""
+        """Return the gRPC channel, after replacing it if the addresses of the available instances have changed.
+
+        Return None if no instance has been available yet, or if none is available and some are drained.
+        """
         instances = self._view.instances
-        period = time.monotonic() // DNS_SECONDS
+        period = time.monotonic() // DNS_SECONDS  # when it changes, host names are resolved again
         if (instances, period) == self._resolved:
             return self._current.channel
 
@@ -243,6 +246,7 @@ class _Method:
 
 def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
     """Return the channel arguments that balance calls, eject failing instances and retry the idempotent methods."""
+    # "shop.Orders/Find" names one method. "shop.Orders" has no "method" entry, and so names all methods of the service.
     names = [dict(zip(("service", "method"), name.split("/"), strict=False)) for name in idempotent]
     config = {
         "loadBalancingConfig": [{"outlier_detection_experimental": OUTLIER_DETECTION}, {"round_robin": {}}],
@@ -264,13 +268,17 @@ def _deadline(options: dict[str, Any]) -> float:
 
 
 def _pause(began: float, deadline: float) -> float:
-    """Return when to check the channel again. The pause grows, because calls pile up while a service is down."""
+    """Return the seconds until the next check. The pause grows, because calls pile up while a service is down."""
     now = time.monotonic()
     return max(POLL_SECONDS, min((now - began) / 4, (deadline - now) / 2, MAX_POLL_SECONDS))
 
 
 def _after_waiting(options: dict[str, Any], deadline: float) -> dict[str, Any]:
-    """The options of a delayed call. If its deadline has passed, gRPC fails it with DEADLINE_EXCEEDED."""
+    """Return the options of a delayed call, with the remaining time as its timeout.
+
+    If the deadline has passed, the call waits inside gRPC for a millisecond, so that it fails with DEADLINE_EXCEEDED
+    rather than UNAVAILABLE.
+    """
     remaining = deadline - time.monotonic()
     timeout = None if deadline == math.inf else max(remaining, 0.001)
     return {**options, "timeout": timeout, "wait_for_ready": remaining <= 0}
@@ -278,7 +286,10 @@ def _after_waiting(options: dict[str, Any], deadline: float) -> dict[str, Any]:
 
 @lru_cache(maxsize=4096)
 def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
-    """The IP addresses and the port of an instance. `period` is only used to expire the cache."""
+    """Return each IP address of an instance with its port; none if it cannot be resolved.
+
+    `period` is only used to expire the cache.
+    """
     try:
         parts = urlsplit(f"//{address}")
         results = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
@@ -289,7 +300,10 @@ def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
 
 
 def _target(addresses: Iterable[tuple[str, int]]) -> str:
-    """A gRPC target. It can list only one address family, so in a mixed list IPv4 addresses are mapped to IPv6."""
+    """Return a gRPC target, or "" if there are no addresses.
+
+    A target can list only one address family, so in a mixed list IPv4 addresses are mapped to IPv6.
+    """
     unique = sorted(set(addresses))
     if not unique:
         return ""

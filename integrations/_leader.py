@@ -25,7 +25,7 @@ RETRY_SECONDS = 1.0
 
 
 def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T | None:
-    """Retry an idempotent request during server failures. Returns None if leadership ends first."""
+    """Retry an idempotent request during server failures. Return its result, or None if leadership ends first."""
     logged: type[CoordError] | None = None
     while not leader.ended:
         try:

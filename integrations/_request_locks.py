@@ -60,7 +60,7 @@ class RequestLocks:
         self._guards.append(guard)
 
     async def run(self, app: ASGIApp, scope: Scope, receive: Receive) -> None:
-        """Handle the request, and then release its locks."""
+        """Handle the request, and then release its locks. A loss after the complete response is only logged."""
         scope[SCOPE_KEY] = self
         try:
             async with self._blocks:
@@ -73,10 +73,14 @@ class RequestLocks:
             logger.error("a request has sent its response, but its %s", error, exc_info=error)
 
     async def cancel(self, task: asyncio.Task[None]) -> None:
-        """Propagate the caller's cancellation to the task in `run`."""
+        """Propagate the caller's cancellation to the task in `run`, and wait for that task.
+
+        If the request holds locks, wait at most `UNWIND_SECONDS`.
+        """
         self._abandoned = True
         task.add_done_callback(_log_failure)
 
+        # A deadline of minus infinity means that the caller was cancelled through an anyio cancel scope.
         if self._guards or anyio.current_effective_deadline() == -math.inf:
             self._cancel_scope.cancel()  # unlike Task.cancel(), this waits for worker threads
         else:
@@ -93,7 +97,7 @@ class RequestLocks:
         if message["type"] == "http.response.start":
             for guard in self._guards:
                 if guard.lost:
-                    guard.check()
+                    guard.check()  # raises
 
         await self._send(message)
         if message["type"] in ("http.response.body", "http.response.pathsend"):

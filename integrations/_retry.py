@@ -51,7 +51,9 @@ class Attempts:
         self._view.failed(self._tried[-1])
 
     def another(self, method: str, *, sent: bool, rereadable: bool) -> bool:
-        """Report that the instance failed and select another. Returns False if the request must not be retried.
+        """Report that the instance failed, and select another.
+
+        Return False if the request must not be retried, no untried instance is available, or `TRIES` have been made.
 
         Args:
             method: The method of the request.

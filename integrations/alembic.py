@@ -95,6 +95,7 @@ def upgrade_once(
             yield step
             held.check()
 
+    # Look without the lock first. `upgrade` looks again, since another process may migrate while this one waits.
     run(compare, dont_mutate=True)
     if not any(behind.values()):
         return
@@ -109,6 +110,7 @@ def _database(context: MigrationContext) -> str:
 
 
 def _parents_key(database: str, revision: str) -> str:
+    """Return the key that records the parents of a revision, for applications that do not have that revision."""
     return f"coord/migrations/{quote(database, safe='')}/{quote(revision, safe='')}"
 
 

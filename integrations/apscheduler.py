@@ -69,7 +69,7 @@ def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
     Raises:
         UsageError: If the name is empty, `ttl` is invalid, or `lead` was already called for this scheduler.
     """
-    if "_process_jobs" in vars(scheduler):
+    if "_process_jobs" in vars(scheduler):  # set below, on the instance
         raise UsageError("lead() was already called for this scheduler")
 
     gate = _Gate(scheduler, coord.election(name, ttl=ttl))
@@ -147,7 +147,10 @@ class _Gate:
             campaign.stop()
 
     def process_jobs(self) -> float | None:
-        """Start the jobs that are due, if this process leads. Returns the seconds until the next call."""
+        """Start the jobs that are due, if this process leads.
+
+        Return the seconds until the next call, or None if the scheduler should wait until it is woken.
+        """
         if self._leader is None or self._leader.ended:
             return None
 
@@ -195,7 +198,8 @@ class _Gate:
     def _record_due_jobs(self, get_due_jobs: Callable[[datetime], list[Job]], now: datetime) -> list[Job]:
         """Return the due jobs of a store, after recording all runs up to `now` as started.
 
-        APScheduler logs an exception and leaves the jobs due, so the next poll retries.
+        If the record cannot be written, this raises, unless no other process could run these jobs anyway. APScheduler
+        logs the exception and leaves the jobs due, so the next poll retries.
         """
         jobs = get_due_jobs(now)
         leader = self._leader
@@ -222,9 +226,9 @@ class _Gate:
         scheduler = self._scheduler
         for alias in self._memory_stores():
             for job in scheduler.get_jobs(alias):
-                if job.next_run_time is None or job.next_run_time > last_run:
+                if job.next_run_time is None or job.next_run_time > last_run:  # paused, or due later
                     continue
-                if _is_one_off(job) and not self._one_off.may_include(job):
+                if _is_one_off(job) and not self._one_off.may_include(job):  # no leader has started it
                     continue
 
                 # Move the job to its first run after `last_run`, or remove it if it has none.

@@ -59,13 +59,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._roles = self._election.transitions(interval=self.max_interval)
             self._leader = next(self._roles).leader
             if self._leader is None or not self._take_over(self._leader):
-                return 0
+                return 0  # Celery calls again immediately, and `next` does the waiting
 
         seconds: float = super().tick(*arguments, **options)
         return seconds
 
     def apply_entry(self, entry: beat.ScheduleEntry, producer: Any = None) -> None:
-        """Send a task, unless another beat has become the leader."""
+        """Record the run of a task and then send it, unless leadership has been lost."""
         if self._leader is not None and self._record(self._leader):
             super().apply_entry(entry, producer)
 

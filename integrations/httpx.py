@@ -115,7 +115,7 @@ def _redirected(request: Any, attempts: Attempts) -> Any:
 
 
 def _another(attempts: Attempts, request: Any, error: Exception) -> bool:
-    """Report the failure if the instance caused it. True if the request can be sent to another instance."""
+    """Report the failure if the instance caused it. Select another and return True if the request can be retried."""
     httpx = _library_of(request)
 
     # A slow instance is avoided from now on, but the request is not sent again.

@@ -43,6 +43,7 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
     own = os.environ.get("POD_NAME") or os.environ["HOSTNAME"]
 
     def keep_label(leader: coord.Leadership) -> None:
+        """Keep the label on this pod and off all others. Remove it when leadership ends."""
         while not leader.ended:
             try:
                 labelled = _pods_with(label)

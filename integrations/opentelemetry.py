@@ -79,7 +79,7 @@ class _Recorder:
                     self._span(event.method, event.seconds, attributes, SpanKind.CLIENT)
             case CallRetried():
                 trace.get_current_span().add_event("coord.retry", {"server.address": event.endpoint})
-            case Acquired() if event.kind not in ("job", "shard"):
+            case Acquired() if event.kind not in ("job", "shard"):  # only locks, permits and leadership
                 attributes = {"coord.kind": event.kind}
                 self.waits.record(event.waited, attributes)
                 self._span(f"acquire {event.kind}", event.waited, attributes, SpanKind.INTERNAL)
@@ -87,7 +87,7 @@ class _Recorder:
                 self.lost.add(1, {"coord.kind": event.kind, "coord.cause": event.cause})
 
     def _span(self, name: str, seconds: float, attributes: Mapping[str, str | int], kind: SpanKind) -> None:
-        """Record a completed operation as a child of the caller's span."""
+        """Record an operation that has just ended after `seconds`, as a child of the caller's span."""
         end = time.time_ns()
         start = end - int(seconds * 1e9)
         span = self.tracer.start_span(name, kind=kind, attributes=attributes, start_time=start)

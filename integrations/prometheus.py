@@ -96,7 +96,10 @@ class _Metrics:
 
 
 def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
-    """The instances in the format that Prometheus reads, with the label `service`. Drained ones are omitted."""
+    """The instances in the format that Prometheus reads, with the label `service`.
+
+    Drained and superseded ones are omitted.
+    """
     return [
         {"targets": [instance.address], "labels": _labels(instance)}
         for instance in instances

@@ -55,6 +55,7 @@ def _with_stored_values(settings: Any, arguments: Mapping[str, Any] | None, *, f
         def settings_customise_sources(
             cls, settings_cls: type[BaseSettings], init_settings: PydanticBaseSettingsSource, **others: Any
         ) -> tuple[PydanticBaseSettingsSource, ...]:
+            # The user's `arguments` take the usual place of the init arguments, which now carry the stored values.
             given = InitSettingsSource(settings_cls, init_kwargs=dict(arguments or {}))
             sources = super().settings_customise_sources(settings_cls, given, **others)
             if first:
