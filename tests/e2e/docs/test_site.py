@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import html
 import importlib
 import inspect
 import re
@@ -14,6 +15,7 @@ import pytest
 
 from coord.server.config.flag_table import FLAGS
 from tests.style.sources import ROOT, report
+from tools.api_listing import LISTING
 from tools.docs.commands import walk
 
 SITE = ROOT / "build/site"
@@ -84,6 +86,38 @@ def test_every_function_class_and_method_has_an_entry_with_its_signature() -> No
     report([f"{path} has no entry" for path in expected if path not in entries()])
     functions = [path for path, value in expected.items() if inspect.isfunction(value)]
     report([f"{path} has no signature" for path in functions if "doc-signature" not in entries()[path]])
+
+
+def test_every_public_attribute_is_documented() -> None:
+    """The site is built without importing the code, so it can miss an attribute because of how it is assigned."""
+    checked = set()
+    missing = []
+    for path in re.findall(r"^[\w.]+", LISTING.read_text("utf-8"), re.M):
+        owner, _, name = path.rpartition(".")
+        if name.startswith("_") or owner in FACADES or owner not in entries():  # an alias has only an anchor
+            continue
+
+        checked.add(path)
+        if owner.startswith("coord.errors."):  # an exception lists its attributes in its own entry
+            found = re.search(rf">{name}(</| = )", entries()[owner]) is not None
+        else:
+            found = path in entries()
+        if not found:
+            missing.append(path)
+
+    assert {"coord.Job.id", "coord.aio.Lock.name", "coord.errors.JobLost.attempts"} <= checked
+    report(missing)
+
+
+def test_signatures_are_wrapped() -> None:
+    """Without a formatter in the environment, each signature is one line."""
+    too_long = []
+    for path, entry in entries().items():
+        for signature in re.findall(r'<div class="doc-signature.*?</pre>', entry, re.S):
+            lines = html.unescape(re.sub(r"<[^>]*>", "", signature)).splitlines()
+            if any(len(line) > 120 for line in lines):
+                too_long.append(path)
+    report(too_long)
 
 
 def test_all_options_of_all_commands_are_listed() -> None:

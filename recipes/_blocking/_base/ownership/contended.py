@@ -26,7 +26,11 @@ A = TypeVar("A", bound=Guard)
 
 
 class Contended(Checked, Generic[A]):
-    """The name and options of a lock, an election or a job."""
+    """The name and options of a lock, an election or a one-time job.
+
+    Attributes:
+        name: The name as a string.
+    """
 
     _what: ClassVar[str] = "a lock"
 
