@@ -25,10 +25,10 @@ def status(options: Options) -> None:
         pid = state.pid if state.running else 0
         output.as_json(asdict(state) | {"directory": str(state.directory), "pid": pid})
     else:
-        details: dict[str, object] = {"pid": state.pid, "version": state.version, "since": state.started}
-        if not state.running:
-            details = dict.fromkeys(details)  # empty cells
-        row = {"directory": state.directory, "running": state.running, **details}
+        details = {"pid": state.pid, "version": state.version, "since": state.started}
+        row: dict[str, object] = {"directory": state.directory, "running": state.running}
+        for column, value in details.items():
+            row[column] = value if state.running else None
         output.records(as_document=False, name="", rows=[row], columns=list(row))
 
     sys.exit(0 if state.running else 1)

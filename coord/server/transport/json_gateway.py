@@ -139,7 +139,7 @@ class Gateway:
             await self._call(exchange)
         except Refused as refused:
             code, text = refused.status
-            headers = [_JSON]
+            headers: list[tuple[str, str]] = [_JSON]
             if code == statuses.UNAUTHENTICATED:
                 headers.append(("WWW-Authenticate", text))
             body = dump_json(error_json(refused.status))
