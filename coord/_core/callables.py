@@ -65,7 +65,10 @@ def wraps_async(function: Any) -> bool:
 
 
 def _candidates(function: Callable[..., object]) -> list[Callable[..., object]]:
-    """Return the functions that a call may run, or none if they cannot be inspected."""
+    """Return the functions that a call may run, or none if they cannot be inspected.
+
+    These are the callable itself, the target of a `partial`, and the ``__call__`` of that target's class.
+    """
     target = function
     while isinstance(target, partial):
         target = target.func

@@ -57,7 +57,7 @@ def ttl_seconds(ttl: Duration, what: str = "ttl") -> float:
 
 
 def timeout_seconds(timeout: Timeout, default: float | None) -> float | None:
-    """Convert a timeout to seconds; None for no limit.
+    """Convert a timeout to seconds, with `default` for `DEFAULT`. None, or `LONGEST_TIMEOUT` and more, gives None.
 
     Raises:
         UsageError: If it is negative or not a duration.

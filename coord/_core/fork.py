@@ -147,7 +147,7 @@ def _reset_late() -> None:
     global _resetting_late
     with _late_reset_locks.setdefault(os.getpid(), threading.RLock()):
         if os.getpid() == _pid:
-            return
+            return  # already reset, or being reset by this thread
 
         _resetting_late = True  # `_pid` changes at the start of the reset, but other threads must wait for its end
         try:

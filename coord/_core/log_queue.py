@@ -97,7 +97,7 @@ class LogQueue:
             remove()
 
     def flush(self, timeout: float = 1.0) -> None:
-        """Wait until the pending messages and summaries have been logged."""
+        """End the current burst, and wait up to `timeout` seconds until the messages and summaries are logged."""
         deadline = time.monotonic() + timeout
         while (self._pending or self._writing.locked()) and time.monotonic() < deadline:
             if not self._pending:

@@ -93,7 +93,7 @@ def start_soon(thread: threading.Thread) -> bool:
 def _start(thread: threading.Thread) -> None:
     try:
         thread.start()
-    except RuntimeError:  # this was the last thread available
+    except RuntimeError:  # this was the last thread available, so do the work in it
         thread.run()
 
 

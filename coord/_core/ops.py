@@ -146,6 +146,8 @@ def span(
 ) -> tuple[bytes, bytes]:
     """Return the start and the end of the range that the arguments describe.
 
+    The end is empty for a single key. `EVERYTHING` stands for an open start or end.
+
     Raises:
         UsageError: If more than one of `prefix`, `from_key` and `range_end` is given, or if the key is empty without
             `prefix` or `from_key`.
@@ -189,7 +191,8 @@ def get(
     """Create a read operation for a transaction.
 
     Raises:
-        UsageError: If more than one of `prefix`, `from_key` and `range_end` is given, or a number is negative.
+        UsageError: If more than one of `prefix`, `from_key` and `range_end` is given, the key is empty without `prefix`
+            or `from_key`, or a number is negative.
     """
     if limit < 0 or revision < 0:
         raise UsageError("limit and revision cannot be negative")
@@ -223,7 +226,8 @@ def delete(
     """Create a delete operation.
 
     Raises:
-        UsageError: If more than one of `prefix`, `from_key` and `range_end` is given.
+        UsageError: If more than one of `prefix`, `from_key` and `range_end` is given, or the key is empty without
+            `prefix` or `from_key`.
     """
     start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
     return Delete(start, end, previous)

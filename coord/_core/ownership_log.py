@@ -42,7 +42,10 @@ def explain(cause: str) -> str:
 
 
 def log_loss(label: str, cause: str, **facts: object) -> None:
-    """Warn of a loss. `label` says what was lost, as in "lock 'stock'", and `facts` become fields of the record."""
+    """Warn of a loss, unless the application brought it about.
+
+    `label` says what was lost, as in "lock 'stock'", and `facts` become fields of the record.
+    """
     if cause not in _EXPLANATIONS:
         return  # the application brought it about
 

@@ -80,7 +80,10 @@ def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
 
 
 def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
-    """Run `shutdown`, unless that could take a lock from a thread of the application. Its lease then has to expire."""
+    """Run `shutdown`, unless that could take a lock from a thread of the application.
+
+    In that case, only withdraw the declarations. The leases then have to expire.
+    """
     global _celery_child_exits
     _celery_child_exits = True
 

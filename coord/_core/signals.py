@@ -40,7 +40,7 @@ def is_terminating() -> bool:
 
 
 def _leave(*_: object) -> None:
-    """Handle the first SIGTERM by raising `SystemExit`."""
+    """Handle the first SIGTERM: notify `terminating`, then raise `SystemExit`, from the event loop if one runs."""
     signal.signal(signal.SIGTERM, _ignore)  # a second one must not interrupt the cleanup
     terminating.notify()
 

@@ -49,7 +49,8 @@ def _callers() -> Iterator[asyncio.Task[Any]]:
 def ended_itself(error: BaseException) -> bool:
     """Return whether `error` should fail only one call of a user function rather than the loop that calls it.
 
-    This includes `sys.exit()` in a background thread and the cancellation of something that the function awaited.
+    That is true of any `Exception`, of `sys.exit()` in a background thread, and of the cancellation of something that
+    the function awaited.
     """
     if isinstance(error, asyncio.CancelledError):
         try:
@@ -64,7 +65,10 @@ def ended_itself(error: BaseException) -> bool:
 
 
 def call_in_subtask(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call the function directly: a stopped thread gets `ClosedError` in every later wait."""
+    """The blocking counterpart of `async_call_in_subtask`, which calls the function directly.
+
+    A function cannot swallow the stop of a thread, because that thread gets `ClosedError` in every later wait.
+    """
     return call(function, *args, **kwargs)
 
 

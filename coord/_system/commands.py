@@ -42,7 +42,7 @@ if sys.platform == "win32":
                 self._job = win32.Job(self._process)
 
         def send_signal(self, number: int) -> None:
-            """Kill all processes, unless the signal came from the console, in which case they received it too."""
+            """Kill all processes for SIGTERM or `processes.KILL`. The console sends them any other signal itself."""
             self._ending_until = time.monotonic() + _GRACE_SECONDS
             if self._process is not None and number in (signal.SIGTERM, processes.KILL):
                 self._job.kill(128 + signal.SIGTERM)
@@ -141,7 +141,7 @@ else:
 
             if code < 0:  # the supervisor itself was killed
                 _kill_orphans()
-                return 128 - code
+                return 128 - code  # `code` is the negated signal number
             return code
 
     def _kill_orphans() -> None:

@@ -83,7 +83,7 @@ class Supervisor(abc.ABC):
 
     @abc.abstractmethod
     def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
-        """Wait for a signal. Return its number and whether the parent sent it."""
+        """Wait for a signal. Return its number and whether the parent sent it, or None if none has arrived."""
 
     @abc.abstractmethod
     def _descendants(self) -> list[int]:
@@ -133,6 +133,7 @@ class Supervisor(abc.ABC):
             # The terminal or systemd signalled the whole process group, including the command and the parent.
             self._received[number] = now
         elif now - self._received.get(number, -_DUPLICATE_SECONDS) >= _DUPLICATE_SECONDS:
+            # The group has not received it recently. The default stands for "never".
             for process in descendants:
                 _send(process, number)
 
@@ -339,7 +340,7 @@ def _start_watchdog(parent: int, number: int) -> None:
 
     # This is the helper. It ends with the watched process, which is its own parent.
     try:
-        os.closerange(0, 3)
+        os.closerange(0, 3)  # stdin, stdout and stderr
         while os.getppid() == watched:
             os.kill(parent, 0)  # only checks that it exists
             time.sleep(_POLL_SECONDS)

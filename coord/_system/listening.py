@@ -61,7 +61,7 @@ if sys.platform == "linux":
 else:
 
     def listeners() -> list[Listener]:
-        """Return the listening sockets of this process."""
+        """Return the listening sockets of this process, or on Windows those of its parent if a worker has none."""
         if sys.platform == "win32":
             import multiprocessing
 
@@ -124,7 +124,7 @@ def lock_name(name: str) -> int | None:
     if sys.platform == "linux":
         with socket.socket(socket.AF_UNIX) as bound:
             try:
-                bound.bind(f"\0{name}")
+                bound.bind(f"\0{name}")  # the zero byte selects the abstract namespace
             except OSError:
                 return None
             return bound.detach()

@@ -92,7 +92,11 @@ class LoopbackSocket(socket.socket):
 
 
 def _look_up(path: str) -> tuple[tuple[str, int], bytes, bytes]:
-    """Return the listener's address, the client's secret and the listener's secret."""
+    """Return the listener's address, the client's secret and the listener's secret.
+
+    Raises:
+        OSError: If the file is missing or not private, or nothing listens on it.
+    """
     with open(files.open_private(path), "rb") as file:
         content = file.read(256)
 
@@ -156,7 +160,7 @@ def needs_admission(listening: socket.socket) -> bool:
 
 
 async def admit(listening: socket.socket, accepted: socket.socket) -> None:
-    """Authenticate a connection accepted on any kind of socket.
+    """Authenticate a connection accepted on an emulated Unix socket. For any other socket, do nothing.
 
     Raises:
         OSError: If the client is not authorized.

@@ -56,6 +56,7 @@ if sys.platform == "linux":
         # Compare only the ports: a client may have connected to an IPv4 address from an IPv6 socket.
         wanted_ports = [local[1], remote[1]]
         for table in Path("/proc/net").glob("tcp*"):
+            # After the heading, fields 1 and 2 of each line are the local and remote HOST:PORT, in hexadecimal.
             for line in table.read_text().splitlines()[1:]:
                 fields = line.split()
                 ports = [int(address.rpartition(":")[2], 16) for address in fields[1:3]]

@@ -140,7 +140,7 @@ def resource_usage() -> dict[str, float]:
     usage: dict[str, float] = {"resident_memory_bytes": memory.rss, "virtual_memory_bytes": memory.vms}
 
     if sys.platform == "win32":
-        return usage | {"open_fds": process.num_handles(), "max_fds": 1 << 24}
+        return usage | {"open_fds": process.num_handles(), "max_fds": 1 << 24}  # the limit on handles per process
     else:
         import resource
 

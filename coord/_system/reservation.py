@@ -44,10 +44,13 @@ if sys.platform == "linux":
         return True
 
     def _wait_for_owner(name: str, on_wait: Callable[[], object]) -> bool:
-        """Wait until the owner exits. Return False if it is not this user, since anyone can bind any name."""
+        """Call `on_wait`, wait until the owner exits, and return True.
+
+        Return False immediately if the owner cannot be reached, or is not this user, since anyone can bind any name.
+        """
         with socket.socket(socket.AF_UNIX) as connection:
             connection.setblocking(False)  # noqa: FBT003
-            if connection.connect_ex(name):
+            if connection.connect_ex(name):  # returns an error number
                 return False
 
             _, user, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))

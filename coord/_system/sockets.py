@@ -78,6 +78,7 @@ def new_poll() -> Poll:
 def hangup_check(connected: socket.socket) -> Callable[[], object]:
     """Return a function that checks, without reading, whether the peer has closed a non-blocking socket."""
     if sys.platform == "linux":
+        # A poll with a timeout of 0 returns a non-empty list once the peer has hung up.
         hangups = select.poll()
         hangups.register(connected, getattr(select, "POLLRDHUP", 0))  # gevent's select module may lack it
         return partial(hangups.poll, 0)

@@ -246,7 +246,7 @@ def joined(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> Joined:
     read = message.responses[0].response_range
     if message.succeeded:
         ahead = key_values(read.kvs, namespace) if read.count else ()
-        return Joined(message.header.revision, ahead)
+        return Joined(message.header.revision, ahead)  # this transaction's revision is the key's create revision
 
     # The key already existed, and the read is of that key.
     fence = read.kvs[0].create_revision if read.kvs else 0

@@ -128,7 +128,8 @@ def headers(stream_id: int, block: bytes) -> bytes:
 
 
 def request(stream_id: int, headers: bytes, message: bytes) -> bytes:
-    """Encode a complete unary request: header block and message."""
+    """Encode a complete unary request: header block and message. Each must fit into one frame."""
+    # A frame's length is packed as its high 16 and low 8 bits. The 0 is the message's "compressed" flag.
     size = len(message) + PREFIX_BYTES
     block_size = len(headers)
     return b"".join(
@@ -147,7 +148,8 @@ def reset(stream_id: int, code: int) -> bytes:
 
 
 def answer(stream_id: int, message: bytes) -> bytes:
-    """Encode a complete successful response: headers, message and trailers."""
+    """Encode a complete successful response: headers, message and trailers. The message must fit into one frame."""
+    # The DATA frame's length is packed as its high 16 and low 8 bits. The zeros are its flags and "not compressed".
     size = len(message) + PREFIX_BYTES
     head = _ANSWER.pack(
         _START_HEAD, stream_id, _STARTED, size >> 8, size & 0xFF, DATA, 0, stream_id, 0, size - PREFIX_BYTES
@@ -162,7 +164,7 @@ def start(stream_id: int) -> bytes:
 
 def end(stream_id: int, code: int, text: str, *, started: bool, http_status: int = 200) -> bytes:
     """Encode a response's trailers, preceded by its headers unless `started` is true."""
-    if started and not (code or text):
+    if started and not (code or text):  # the usual trailers, with the status OK
         return _ANSWER_END.pack(_END_HEAD, stream_id, _ENDED_WELL)
 
     if started:

@@ -115,7 +115,7 @@ def unpack(packed: bytes) -> bytes:
 
     # The last byte is padded with at most seven bits of the end-of-string symbol, which are ones.
     all_ones = not incomplete & (incomplete + 1)
-    if incomplete.bit_length() > 8 or not all_ones:
+    if incomplete.bit_length() > 8 or not all_ones:  # the length includes the prefix bit
         raise BadHeaders("the padding of a Huffman string is invalid")
     return b"".join(parts)
 

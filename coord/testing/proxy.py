@@ -202,6 +202,7 @@ class Proxy:
     ) -> None:
         """Copy one direction of a connection, subject to the faults. `replies` is True for the server's bytes."""
         try:
+            # With a rate limit, read one interval's worth at a time. A rate of 0 means no limit.
             while data := await reader.read(self._rate // _SLICES or _CHUNK):
                 while (link := self._links.get(pid, self._link)) is Link.DOWN:
                     await self._changed.wait()

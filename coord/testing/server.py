@@ -124,7 +124,7 @@ class FaultyServer:
             RequestRefused: If the revision has already been compacted or does not exist yet.
         """
         if revision is None:
-            revision = self.direct.range("\0").header.revision
+            revision = self.direct.range("\0").header.revision  # any read reports the current revision
         self.direct.compact(revision)
         return revision
 

@@ -120,7 +120,7 @@ class UnaryCall:
         self.parts.append(data)
 
     def result(self, status: Status) -> bytes | Status:
-        """Return the result of a call that ended with `status`."""
+        """Return the response message of a call that ended with `status`, or a status if it failed or has none."""
         if status.code:
             return status
 
@@ -194,7 +194,7 @@ C = TypeVar("C", bound=UnaryCall)
 
 
 class Exchange(Generic[C]):
-    """The client side of one connection. Every method returns the bytes to send next, which may be empty.
+    """The client side of one connection. Every public method returns the bytes to send next, which may be empty.
 
     Attributes:
         established: Whether the server has sent its settings.
@@ -235,7 +235,8 @@ class Exchange(Generic[C]):
     def start(self, call: C, headers: bytes, message: bytes | None) -> bytes:
         """Begin a call, or queue it if the server's stream limit has been reached.
 
-        `message` is the first request; only an open-ended stream can begin without one.
+        `message` is the first request; only an open-ended stream can begin without one. On an exhausted connection, the
+        call ends immediately with `NOT_TAKEN`.
         """
         if self.exhausted:
             call.answer = error_mapping.NOT_TAKEN
@@ -249,7 +250,7 @@ class Exchange(Generic[C]):
         return self._flush()
 
     def send(self, stream: C, message: bytes) -> bytes:
-        """Send another message on an open-ended stream."""
+        """Send another message on an open-ended stream, unless it has ended. A queued stream keeps it for later."""
         if stream.answer is None:
             stream.unsent = memoryview(b"".join((stream.unsent, PREFIX.pack(0, len(message)), message)))
             if stream.stream_id:
@@ -277,7 +278,7 @@ class Exchange(Generic[C]):
         """Process received data.
 
         Raises:
-            ProtocolError: If the server does not speak HTTP/2.
+            ProtocolError: If the server does not speak HTTP/2, or violates it.
         """
         if self._rest:
             data = self._rest + data
@@ -337,7 +338,7 @@ class Exchange(Generic[C]):
         if self._next_id > frames.ID_MASK:
             self.exhausted = True
         self.calls[stream_id] = call
-        if stream_id == 1:
+        if stream_id == 1:  # the connection's first call
             headers = _EMPTY_TABLE + headers
 
         if message is not None:
@@ -350,6 +351,7 @@ class Exchange(Generic[C]):
                 call.sent = True
                 self._outgoing.append(frames.request(stream_id, headers, message))
                 return
+            # The first message goes before those that `send` added while the stream was queued.
             call.unsent = memoryview(b"".join((PREFIX.pack(0, len(message)), message, call.unsent)))
 
         call.window = self._window_of_stream
@@ -358,7 +360,7 @@ class Exchange(Generic[C]):
         self._send_unsent(call)
 
     def _send_unsent(self, call: C) -> None:
-        """Send as much of a large request as flow control allows."""
+        """Send as much of a call's unsent data as flow control allows."""
         while call.unsent and (room := min(self._window, call.window, PAYLOAD_MAX)) > 0:
             part = call.unsent[:room]
             call.unsent = call.unsent[room:]
@@ -393,7 +395,7 @@ class Exchange(Generic[C]):
 
     def _end(self, call: C, answer: bytes | Status, *, reset: bool = False) -> None:
         """Finish a call. With `reset`, also send RST_STREAM."""
-        if self._queue.pop(call, None) is None:
+        if self._queue.pop(call, None) is None:  # it was not queued, so it has a stream
             del self.calls[call.stream_id]
             self._unsent.pop(call.stream_id, None)
             self._blocked.pop(call, None)
@@ -420,7 +422,7 @@ class Exchange(Generic[C]):
         call.take(_without_padding(data) if flags & frames.PADDED else data)
         call.received += len(data)
         if flags & END_STREAM:
-            self._end(call, _NO_STATUS, reset=not call.sent)
+            self._end(call, _NO_STATUS, reset=not call.sent)  # a valid response ends with trailers, not with data
         elif call.received >= STREAM_WINDOW // 2:
             self._extend_window(call)
 
@@ -491,6 +493,7 @@ class Exchange(Generic[C]):
         """Start no more calls, and end those that the server will not process, so that they can be sent again."""
         self.exhausted = True
         last_stream_id = frames.NUMBER.unpack_from(payload)[0] & frames.ID_MASK
+        # A call without a stream ID is still queued.
         refused = [call for call in self.waiting if call.stream_id > last_stream_id or not call.stream_id]
         for call in refused:
             self._end(call, error_mapping.NOT_TAKEN)
@@ -534,13 +537,13 @@ def _read_headers(headers: Sequence[Header]) -> Status | None:
     code = fields.get(b"grpc-status")
     if code is not None:
         text = unquote(fields.get(b"grpc-message", b"").decode("latin-1"))
-        if code.isdigit() and len(code) <= 2:
+        if code.isdigit() and len(code) <= 2:  # gRPC's codes have at most two digits
             return Status(int(code), text)
         return Status(statuses.UNKNOWN, text)
 
     # An HTTP error without a gRPC status, such as a proxy's.
     http_status = fields.get(b":status", b"200")
-    if http_status == b"200" or http_status.startswith(b"1"):
+    if http_status == b"200" or http_status.startswith(b"1"):  # 1xx precedes the real response
         return None
     text = f"Received http2 header with status: {http_status.decode('latin-1')}"
     return Status(_CODE_OF_HTTP_STATUS.get(http_status, statuses.UNKNOWN), text)

@@ -16,6 +16,8 @@ def variable(flag: str) -> str:
 def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the raw flag values from ETCD_* variables, keyed by flag name, and any warnings.
 
+    `given` holds the flags on the command line. An empty variable counts as unset.
+
     Raises:
         ConfigError: If a flag is also set on the command line, since one value would be silently ignored.
 

@@ -92,6 +92,7 @@ def _settings(content: dict[Any, Any]) -> Iterator[tuple[str, str, Any]]:
                 raise ConfigError(
                     f"{inner_key} has no effect in {key}; set {_CRL_FLAGS[key]} at the top level of the file"
                 )
+            # An unknown key gets an empty flag name, so the caller warns about it.
             yield f"{key}.{inner_key}", _SECTIONS[key].get(inner_key, ""), setting
 
 

@@ -54,7 +54,7 @@ def read_value(flag: Flag, text: str) -> Value:
         case Kind.FLOAT:
             return float(text)
         case Kind.INT:
-            return int(text, 0)
+            return int(text, 0)  # base 0 accepts prefixes such as 0x
         case Kind.UINT:
             number = int(text, 0)
             if number < 0:
@@ -66,7 +66,7 @@ def split(argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     """Return the raw flag values, keyed by flag name, and the remaining arguments.
 
     Raises:
-        FlagError: If a flag is unknown or has no value.
+        FlagError: If a flag is malformed or unknown, or its value is missing or invalid.
     """
     given: dict[str, str] = {}
     rest = list(argv)

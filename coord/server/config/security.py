@@ -63,14 +63,14 @@ class Security:
         """Validate the settings without reading the files. `prefix` is prepended to flag names in messages.
 
         Raises:
-            ValueError: If a setting requires another one that is missing.
+            ValueError: If a setting requires another one that is missing, or two settings exclude each other.
         """
         for cert, key in ((self.cert_file, self.key_file), (self.client_cert_file, self.client_key_file)):
             if bool(cert) != bool(key):
                 raise ValueError(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
 
         # These settings restrict client certificates, which cannot be verified without a CA.
-        role = prefix or "client-"
+        role = prefix or "client-"  # most client flags have no prefix, but three of these do
         needing_ca = {
             f"{prefix}client-cert-auth": self.client_cert_auth,
             f"{role}cert-allowed-cn": self.allowed_cns,

@@ -305,7 +305,7 @@ class ServerConfig:
         return ()
 
     def members(self) -> dict[str, tuple[str, ...]]:
-        """Return the peer URLs of each initial member by name.
+        """Return the peer URLs of each initial member by name: only this one's with `join` or no `initial_cluster`.
 
         Raises:
             ConfigError: If `initial_cluster` is invalid or does not contain this member.
@@ -360,6 +360,7 @@ class ServerConfig:
             self._validate_cluster()
 
     def _validate_urls(self) -> None:
+        """Validate all URLs, and the TLS settings that their schemes need."""
         clients = (*self.listen_client_urls, *self.listen_client_http_urls)
         for url in (*clients, *self.listen_metrics_urls, *self.listen_peer_urls):
             check_bindable(parse_config_url(url))
@@ -421,6 +422,7 @@ class ServerConfig:
             raise ConfigError("--watch-progress-notify-interval must be >0")
 
     def _validate_limits(self) -> None:
+        """Validate sizes, counts and intervals, and the settings for compaction, checkpoints and logging."""
         must_be_positive = (
             ("--max-txn-ops", self.max_txn_ops),
             ("--max-request-bytes", self.max_request_bytes),
@@ -463,6 +465,7 @@ class ServerConfig:
             raise ConfigError(f"unknown log format {self.log_format!r}, supported: json, console")
 
     def _validate_users(self) -> None:
+        """Validate the authentication settings. An invalid bcrypt cost is replaced by the default, with a warning."""
         if self.require_auth and not self.client_security.client_cert_auth:
             raise ConfigError("--require-auth requires --client-cert-auth, because it identifies root by certificate")
         if self.require_auth and self.is_proxy:

@@ -46,6 +46,7 @@ def _hashed_records(
     """Yield revision keys and records in order: first those that survive the compaction, then later revisions."""
     for rev_key in surviving:
         yield rev_key, store.fetch(rev_key)
+    # `compacted` is -1 if the store has never been compacted.
     for main in range(max(compacted, 0) + 1, revision + 1):
         for rev_key, record, _ in store.scan_revision(main):
             yield rev_key, record
@@ -79,5 +80,5 @@ def _live_keys_at(store: Store, revision: int) -> Iterator[list[bytes]]:
     """Yield the revision keys of the records that exist at `revision`, one slice of keys at a time."""
     cursor = b""
     while keys := store.index.select_with_deleted(cursor, None, SLICE):
-        cursor = keys[-1] + b"\0"
+        cursor = keys[-1] + b"\0"  # the next possible key
         yield [rev_key for key in keys if (rev_key := store.index.find(key, revision)) is not None]

@@ -50,11 +50,12 @@ class KeyIndex:
             if key in self.history:
                 self._deleted.remove(key)
         else:
+            # An entry begins with the history item of its record, followed by the create revision and the version.
             create, version = _unpack_create_version(old, HISTORY_ITEM_LEN)
             version += 1
             self._append_history(key, old[:HISTORY_ITEM_LEN])
 
-        entry = _pack_entry(main, b"_", sub, b"\0", create, version)
+        entry = _pack_entry(main, b"_", sub, b"\0", create, version)  # the zero byte marks a put
         self.live[key] = entry
         return create, version, entry[:REVISION_KEY_LEN]
 
@@ -150,7 +151,7 @@ class KeyIndex:
             first = _find_last(history, since - 1) + HISTORY_ITEM_LEN
 
         rev_keys: list[bytes] = []
-        newest = -1
+        newest = -1  # the last main revision in `rev_keys`; only a new one counts against the limit
         for offset in range(first, len(history), HISTORY_ITEM_LEN):
             (main,) = unpack_main(history, offset)
             if main != newest:

@@ -21,7 +21,7 @@ class RangeCounts:
         return self._counts.get((key, range_end, revision))
 
     def add(self, key: bytes, range_end: bytes, revision: int, count: int) -> None:
-        """Remember a count at a committed revision, and evict the oldest if there are too many."""
+        """Remember a count at a committed revision, unless the keys are very long. Evict the oldest if necessary."""
         if len(key) + len(range_end) > MAX_KEY_BYTES:
             return
 

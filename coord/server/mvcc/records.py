@@ -69,7 +69,11 @@ def revision_key(main: int, sub: int) -> bytes:
 
 
 def tombstone_keys(main: int, sub: int, count: int) -> list[bytes]:
-    """Return the backend keys of `count` consecutive tombstones. Up to 256 differ only in their last two bytes."""
+    """Return the backend keys of `count` consecutive tombstones, from (main, sub) on.
+
+    Runs of up to 256 differ only in the low byte of the sub revision, so each run is built from one prefix and a table
+    of endings: that byte and the tombstone mark.
+    """
     keys: list[bytes] = []
     while len(keys) < count:
         next_sub = sub + len(keys)

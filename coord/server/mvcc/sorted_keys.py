@@ -46,6 +46,7 @@ class SortedKeys:
             if position < len(page):
                 end = bisect_left(keys, page[position], done)
             elif number < len(self._bounds):
+                # The zero byte makes the run include a key that equals the bound.
                 end = bisect_left(keys, self._bounds[number] + b"\0", done)
             else:
                 end = len(keys)
@@ -69,6 +70,7 @@ class SortedKeys:
             number, position = self._locate(keys[done])
             page = self._pages[number]
 
+            # Assume that the next keys are adjacent in this page, and check that by comparing the last of them.
             run = min(len(keys) - done, len(page) - position)
             if page[position + run - 1] != keys[done + run - 1]:  # other keys lie between them
                 run = 1

@@ -228,7 +228,8 @@ class Store:
         """Yield (revision key, record, is deletion) for each change in a revision, in order.
 
         Above the compact revision, sub revisions are contiguous, so they can be looked up one by one. A backend scan
-        would have to sort all unflushed writes for every slice of every lagging watcher.
+        would have to sort all unflushed writes for every slice of every lagging watcher. It is used only at or below
+        the compact revision, where compaction may have left gaps.
         """
         if main <= self.compact_revision:
             start = revision_key(main, 0)
@@ -239,7 +240,7 @@ class Store:
                     if record:  # an empty record only bumps the revision
                         yield rev_key, record, is_tombstone(rev_key)
                 last_key, _ = pairs[-1]
-                start = last_key + b"\0"
+                start = last_key + b"\0"  # the next possible key
             return
 
         # Each sub revision is either a put or a tombstone. The first one that is neither ends the revision.
@@ -330,7 +331,7 @@ class Store:
     # --- restore
 
     def load(self) -> Steps[dict[bytes, int]]:
-        """Rebuild the index from the backend. Return the leases of live keys."""
+        """Rebuild the index and the revisions from the backend. Return the lease ID of each live key that has one."""
         index = KeyIndex()
         newest = INITIAL_REVISION
         leases: dict[bytes, int] = {}

@@ -105,6 +105,7 @@ class ReadCache:
 
 def _interval(request: Any) -> tuple[bytes, bytes | None]:
     """Return the start and end of a request's key range. The end is None if the range is unbounded."""
+    # Without a range end, which a put never has, the range is the single key: it ends at the next possible one.
     end = getattr(request, "range_end", b"") or request.key + b"\0"
     if end == EVERYTHING:
         return request.key, None

@@ -126,7 +126,7 @@ class Upstream:
         return call
 
     async def check(self) -> None:
-        """Update `healthy`."""
+        """Update `healthy` with a linearizable read, and log a change."""
         if is_failing(self.channel):
             await self._reopen()  # to resolve its host name again
 
@@ -138,7 +138,7 @@ class Upstream:
             if refused.status not in _LOGIN_NEEDED:  # the proxy has no token
                 problem = refused.status.text
 
-        if problem and self.healthy is not False:
+        if problem and self.healthy is not False:  # it was healthy, or this is the first check
             _log.warning("member is unhealthy", endpoint=str(self.url), error=problem)
         elif not problem and not self.healthy:
             _log.info("member is healthy", endpoint=str(self.url))
@@ -191,7 +191,7 @@ class Members:
         return await addresses.reaches(url, self._own)
 
     async def check(self) -> None:
-        """Check all members. Disconnect those that keep failing, unless no other member is healthier."""
+        """Check all members. Disconnect those that keep failing while another member is healthy."""
         await asyncio.gather(*(member.check() for member in self))
 
         for member in tuple(self):
@@ -199,7 +199,7 @@ class Members:
                 member.failures += 1
             else:
                 member.failures = 0
-            if member.failures == _FAILURES_MAX:
+            if member.failures == _FAILURES_MAX:  # only once for each series of failures
                 await member.disconnect()
 
     async def sync(self) -> None:

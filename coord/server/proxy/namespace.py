@@ -23,7 +23,7 @@ def add_prefix(prefix: bytes, request: Any) -> None:
             part.key, part.range_end = namespaced(prefix, part.key, part.range_end)
         elif getattr(part, "key", b""):  # an empty key stays empty, so that the member rejects it
             part.key = prefix + part.key
-        if hasattr(part, "name"):
+        if hasattr(part, "name"):  # of a lock or an election
             part.name = prefix + part.name
 
 

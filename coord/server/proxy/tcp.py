@@ -55,7 +55,7 @@ class TcpGateway:
         task.add_done_callback(lambda _: writer.close())
 
     async def _serve(self, reader: StreamReader, writer: StreamWriter) -> None:
-        """Forward a connection to the first member that accepts it."""
+        """Forward a connection to the first member that accepts it, trying healthy and less busy ones first."""
         task = asyncio.current_task()
         assert task is not None
 
@@ -64,7 +64,7 @@ class TcpGateway:
         for member in candidates:
             member.connections.add(task)
             try:
-                if await self._members.is_proxy(member.url):
+                if await self._members.is_proxy(member.url):  # the connection would loop back to this gateway
                     continue
                 if await _forward(reader, writer, member):
                     return

@@ -67,6 +67,7 @@ async def run_proxy(config: ServerConfig, on_ready: Callable[[], None]) -> None:
     add_certificates(config)
     certificates = Certificates(config.client_security, config.tls)
     limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20)  # each watcher needs a connection
+    # The server has no gRPC methods. It only accepts connections, which `proxy.handle` serves as HTTP/1.1.
     server = GrpcServer(Table([]), receive_bytes_max=0, keepalive=KeepalivePolicy())
 
     async with httpx2.AsyncHTTPTransport(verify=certificates.client_context(), limits=limits) as http:
@@ -153,7 +154,7 @@ class Cluster:
             await asyncio.to_thread(_save, self._config.proxy_file, response.cluster_id, peer_urls)
 
     async def _ask_members(self) -> MembersResponse:
-        """Return the member list of the first member of this cluster that responds."""
+        """Return the member list of the first member of this cluster that responds. Raise `NotYet` if none does."""
         problems = []
         # In random order, because a partitioned member keeps returning a stale list.
         for url in random.sample(self._peer_urls, len(self._peer_urls)):
@@ -175,7 +176,7 @@ class Cluster:
             await asyncio.sleep(self._config.proxy_failure_wait_ms / 1000)
 
     async def _check(self, url: str) -> None:
-        """Health-check one member. If it fails, abort the responses that are being relayed from it."""
+        """Health-check one member. If it fails, try it last from now on, and abort the responses relayed from it."""
         request = httpx2.Request("GET", f"{url}/health?exclude=NOSPACE", headers=[_VIA])
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
@@ -263,13 +264,17 @@ class Proxy:
             self._cluster.relays.pop(exchange, None)
 
     async def _forward(self, exchange: HttpExchange, body: bytes) -> tuple[httpx2.Response, str]:
-        """Return the response of the first member that responds, and its endpoint."""
+        """Return the response of the first member that responds, and its endpoint.
+
+        Raises:
+            HttpError: No member responded, or a write was sent without a response and must not be repeated.
+        """
         config = self._config
         endpoints = self._cluster.endpoints
         headers = [*_forwarded(exchange.headers), _VIA]
         options = {
             "target": exchange.target.encode(),
-            "timeout": {"connect": config.proxy_dial_timeout_ms / 1000 or None},
+            "timeout": {"connect": config.proxy_dial_timeout_ms / 1000 or None},  # 0 means no limit
         }
 
         for url in endpoints:
@@ -293,7 +298,7 @@ class Proxy:
 
 
 async def _relay(response: httpx2.Response, exchange: HttpExchange) -> None:
-    """Relay a response as it arrives. If it is interrupted, abort the response to the client too."""
+    """Relay a response as it arrives. If it is interrupted, leave it unfinished, which closes the connection."""
     headers = [(name.decode(), value.decode("latin-1")) for name, value in _forwarded(response.headers.raw)]
     try:
         await exchange.start(response.status_code, headers)

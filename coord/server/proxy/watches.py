@@ -142,10 +142,10 @@ class _Session:
             response.cancel_reason = statuses.WATCH_DUPLICATE_ID
         if response.canceled:
             await feed.responses.aclose()
-            self.send(INVALID_ID, response.SerializeToString())
+            self.send(INVALID_ID, response.SerializeToString())  # a rejected watcher gets no ID
             return
 
-        if watch_id in (0, INVALID_ID):
+        if watch_id in (0, INVALID_ID):  # the client has not chosen an ID
             watch_id = next(candidate for candidate in self._ids if candidate not in self._watchers)
         watcher = _Watcher(session=self, id=watch_id, feed=feed, first_revision=feed.next_revision)
         self._watchers[watch_id] = watcher
@@ -266,6 +266,7 @@ class _Feed:
 
     def _deliver_progress(self, response: WatchResponse) -> None:
         """Report progress for each watcher, never for a whole stream: its other feeds may be behind or ahead."""
+        # A periodic notification names its watch. The response to a progress request is for the whole stream.
         periodic = response.watch_id != INVALID_ID
         encoded = WatchResponse(header=response.header).SerializeToString()
         for watcher in tuple(self._watchers):
@@ -278,6 +279,7 @@ class _Feed:
     def _deliver_end(self, response: WatchResponse) -> None:
         """End all watchers after the member has cancelled the feed."""
         for watcher in tuple(self._watchers):
+            # The compact revision is 0 if the feed was cancelled for another reason than a compaction.
             if 0 < response.compact_revision <= watcher.first_revision:
                 watcher.session.fail(Refused(MEMBER_LOST))  # only the feed was behind; this client can resume
             else:

@@ -81,7 +81,7 @@ class Alarms:
             raise Refused(NO_SPACE)
 
     def _activate(self, kind: int, member_id: int) -> list[pb.AlarmMember]:
-        """Store an alarm, unless it is already active. Return it for the response."""
+        """Store an alarm, unless it is already active. Return it for the response. The type NONE is ignored."""
         if kind == pb.NONE:
             return []
 
@@ -89,7 +89,7 @@ class Alarms:
         if (kind, member_id) not in self._active:
             stored = member.SerializeToString(deterministic=True)
             self._active[kind, member_id] = stored
-            self._backend.put(Bucket.ALARM, stored, b"")
+            self._backend.put(Bucket.ALARM, stored, b"")  # the key is the whole record
         return [member]
 
     def _deactivate(self, kind: int, member_id: int) -> list[pb.AlarmMember]:

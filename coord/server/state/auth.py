@@ -142,7 +142,7 @@ class AuthStore:
         name = caller.user
         if not name:
             raise Refused(statuses.USER_EMPTY)
-        if 0 < caller.auth_revision < self.revision:
+        if 0 < caller.auth_revision < self.revision:  # 0 if the caller's login is not tied to an auth revision
             raise Refused(statuses.AUTH_OLD_REVISION)
 
         if self.has_role(name, ROOT):
@@ -175,7 +175,7 @@ class AuthStore:
                     self.check_keys(caller, operation.request_range.key, operation.request_range.range_end)
                 case "request_put":
                     put = operation.request_put
-                    self._check_write(caller, put.key, b"", put.prev_kv)
+                    self._check_write(caller, put.key, b"", put.prev_kv)  # no range end: a single key
                     leases.add(put.lease)
                 case "request_delete_range":
                     self.check_delete(caller, operation.request_delete_range)
@@ -196,7 +196,7 @@ class AuthStore:
         for lease_id in lease_ids:
             # One key represents all others in the same permitted range, so the cost does not depend on the size of the
             # lease.
-            start: bytes | None = b""
+            start: bytes | None = b""  # the lowest unchecked key; None after a permitted range without an upper bound
             while start is not None and (key := self._lessor.first_key(lease_id, start)) is not None:
                 self.check_keys(caller, key, write=write)
                 start = self._permitted(caller.user, write).end_after(key)
@@ -345,6 +345,7 @@ class AuthStore:
 
     def _change_password(self, request: pb.AuthUserChangePasswordRequest) -> None:
         user = self.user(request.name)
+        # For a user without a password, the request succeeds but sets none.
         if not user.options.no_password:
             user.password = b64decode(request.hashedPassword)
         self._save_user(user)
@@ -353,7 +354,7 @@ class AuthStore:
 
     def _grant_role(self, request: pb.AuthUserGrantRoleRequest) -> None:
         user = self.user(request.user)
-        if request.role != ROOT:
+        if request.role != ROOT:  # the root role can be granted without having been added
             self.role(request.role)  # raises if there is no such role
 
         if request.role not in user.roles:

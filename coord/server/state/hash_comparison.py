@@ -31,6 +31,7 @@ def comparable_hashes(
     """
     hashes: dict[int, int | None] = {own.header.member_id: own.hash}
     for member, answer in answers.items():
+        # Of the errors, only these two show divergence. Any other leaves the member out of the comparison.
         if isinstance(answer, Status):
             compacted_too_far = answer == COMPACTED and compacted <= own.hash_revision
             if answer == FUTURE_REVISION or compacted_too_far:

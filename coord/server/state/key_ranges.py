@@ -63,5 +63,5 @@ class KeyRanges:
         return end is not None and start < covered_end and end <= covered_end
 
     def end_after(self, key: bytes) -> bytes | None:
-        """Return the end of the range that contains `key`, which must be in the union."""
+        """Return the end of the range that contains `key`, or None if it is unbounded. `key` must be in the union."""
         return self._ends[bisect_right(self._starts, key) - 1]

@@ -76,7 +76,7 @@ class Lessor:
         """Create a lease and return its TTL.
 
         Raises:
-            Refused: If the TTL is too large or the ID is already in use.
+            Refused: If the ID is 0 (which means "no lease") or already in use, or the TTL is too large.
         """
         if not lease_id:
             raise Refused(LEASE_NOT_FOUND)
@@ -196,6 +196,7 @@ class Lessor:
 
         self._checkpoints.plan(lease, now)
         lease.expiry = now + lease.ttl
+        # The expiry can also move earlier, because `promote` may have given the lease more than its TTL.
         if lease.queued > lease.expiry:  # `due` reschedules a queue entry that fires too early
             self._enqueue(lease, lease.expiry)
         return lease.ttl
@@ -235,7 +236,7 @@ class Lessor:
         return bool(self._inherited) or (due is not None and due <= now)
 
     def next_due(self) -> float | None:
-        """Return the earliest time at which `due` can return a lease, or None if no lease can expire."""
+        """Return the time of the first entry in the expiry queue, or None if the queue is empty."""
         if not self._queue:
             return None
         queued: float
@@ -294,7 +295,10 @@ class Lessor:
         return self._leases[lease_id].failover_ttl
 
     def remaining(self, lease_id: int, now: float) -> float:
-        """Return the seconds until a lease expires, or the granted TTL if this member is not the primary."""
+        """Return the seconds until a lease expires, or the granted TTL if this member is not the primary.
+
+        The result is 0 if the lease does not exist or has expired.
+        """
         lease = self._get(lease_id)
         if lease is None or lease_id in self._revoking:
             return 0.0
@@ -314,7 +318,7 @@ class Lessor:
         return list(self._leases)
 
     def by_expiry(self, ids: list[int]) -> Steps[Iterator[tuple[float, int]]]:
-        """Sort leases, nearest expiry first. A lease that is removed in the meantime counts as expired."""
+        """Return (expiry, ID) pairs, nearest expiry first. A lease that is removed meanwhile counts as expired."""
         pairs = []
         for lease_id in ids:
             lease = self._get(lease_id)
@@ -326,7 +330,7 @@ class Lessor:
     # --- restoring
 
     def load(self, keys: dict[bytes, int]) -> Steps[None]:
-        """Load a new lessor from the backend, and attach the store's keys to the leases that exist."""
+        """Load a new lessor from the backend, and attach `keys` (key -> lease ID) to the leases that exist."""
         for _, record in self._backend.scan(Bucket.LEASE):
             lease = decode(record)
             self._leases[lease.id] = lease
@@ -479,7 +483,10 @@ class CheckpointSchedule:
             self._schedule(lease, now + self._interval)
 
     def due(self, leases: Mapping[int, Lease], now: float, limit: int) -> list[tuple[int, int]]:
-        """Return (ID, remaining seconds rounded up) for leases that need a checkpoint now."""
+        """Return (ID, remaining seconds rounded up) for up to `limit` leases that need a checkpoint now.
+
+        The caller must propose them: they are counted in `Lease.unapplied_checkpoints` from here on.
+        """
         queue = self._queue
         interval = self._interval
         checkpoints: list[tuple[int, int]] = []

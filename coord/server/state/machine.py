@@ -146,7 +146,11 @@ class StateMachine:
         return handler(request)
 
     def _put(self, request: pb.PutRequest, *, answered: bool = True) -> bytes | Steps[bytes]:
-        """Write one key and return the encoded PutResponse. The caller only sends it, so no message is built."""
+        """Write one key and return the encoded PutResponse. The caller only sends it, so no message is built.
+
+        The response is empty unless `answered`. If watchers have yet to be notified, the result is the steps that
+        notify them and then return the response.
+        """
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
@@ -277,7 +281,7 @@ class StateMachine:
         """Return the encoded TxnResponse without yielding. Meant for a few single keys; see `read_txn_steps`.
 
         Raises:
-            Refused: If a requested revision is compacted or in the future.
+            Refused: If a requested revision is compacted or in the future, or the response would be too large.
         """
         response = finish(Transaction(self.store, self.writer).run(request))
         if response is None:
@@ -297,7 +301,10 @@ class StateMachine:
         return response
 
     def lease_time_to_live(self, request: pb.LeaseTimeToLiveRequest) -> Steps[pb.LeaseTimeToLiveResponse]:
-        """Return the remaining and granted TTLs as of this call. The TTL is -1 if the lease does not exist."""
+        """Return the remaining and granted TTLs as of this call, and the lease's keys if they are requested.
+
+        The TTL is -1 if the lease does not exist.
+        """
         response = pb.LeaseTimeToLiveResponse.FromString(self.header_field())
         response.ID = request.ID
         response.TTL = -1
@@ -322,7 +329,7 @@ class StateMachine:
         """Return the leases that exist as of this call, nearest expiry first.
 
         Raises:
-            Refused: If the caller may not read the keys of every lease.
+            Refused: From the returned steps, if the caller may not read the keys of every lease.
         """
         response = pb.LeaseLeasesResponse.FromString(self.header_field())
         ids = self.lessor.ids()
@@ -334,7 +341,7 @@ class StateMachine:
                 if self.auth.enabled:
                     self.auth.check_leases(caller, (lease_id,))
                 response.leases.add(ID=lease_id)
-                yield 4 if self.auth.enabled else 1
+                yield 4 if self.auth.enabled else 1  # work units
             return response
 
         return add_leases()

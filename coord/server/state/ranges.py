@@ -65,7 +65,7 @@ _SINGLE_KV_RESPONSE: Final = _KV_FIELD + _COUNT_IS_ONE
 def bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """Return the key range of a request as [start, end). An end of None means no upper bound."""
     if not range_end:
-        return key, key + b"\0"
+        return key, key + b"\0"  # a single key: appending a zero byte gives the next possible key
     if range_end == OPEN_END:
         return key, None
     return key, range_end
@@ -101,7 +101,7 @@ def is_large(store: Store, request: pb.RangeRequest) -> bool:
 
 
 def single_key(store: Store, request: pb.RangeRequest) -> bytes:
-    """Read the latest record for a single key, even if uncommitted."""
+    """Return the response fields, without a header, for the latest record of a single key, even if uncommitted."""
     if request.count_only:
         return _encode_count(int(request.key in store.index.live))
 
@@ -128,7 +128,10 @@ def encode_single(record: bytes | None) -> bytes:
 
 
 def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts:
-    """Read a range at a readable revision. The response has no header."""
+    """Read a range at the request's revision, or else at `default_revision`. The revision must be readable.
+
+    Each part is a pair of work units and encoded response fields. The response has no header.
+    """
     revision = request.revision if request.revision > 0 else default_revision
     # At the newest revision, the index answers some requests without a scan.
     is_newest = revision == store.read_revision
@@ -152,7 +155,7 @@ def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts
 
 
 def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable[[], bytes]) -> Parts:
-    """Read a range for RangeStream. The last part has the header.
+    """Read a range for RangeStream. Each non-empty part is one chunk to send, and the last has the header.
 
     The revision is not pinned, as in etcd: a client that stops reading must not delay compaction.
 
@@ -222,7 +225,7 @@ def scan(
 ) -> Iterator[tuple[int, list[tuple[bytes, bytes]]]]:
     """Yield work units and slices of (key, revision key) for the keys that exist at `revision`, in key order.
 
-    `first_size` is the size of the first slice, for a caller that may need only a few keys.
+    `first_size` is the size of the first slice, for a caller that may need only a few keys. 0 means `SLICE`.
     """
     index = store.index
     if not range_end:
@@ -250,7 +253,7 @@ def scan(
 
         if len(keys) < size:
             return
-        start = keys[-1] + b"\0"
+        start = keys[-1] + b"\0"  # the next possible key
         size = SLICE
 
 
@@ -267,7 +270,7 @@ def describe(store: Store, key: bytes, rev_key: bytes, *, complete: bool) -> tup
 
 def _in_key_order(store: Store, request: pb.RangeRequest, revision: int) -> Parts:
     """Read records in key order. Unless their number is known, the scan continues past the limit to count them."""
-    limit = max(request.limit, 0)
+    limit = max(request.limit, 0)  # 0 means unlimited
     known_count = _known_count(store, request, revision) if limit else None
 
     count = 0  # keys in the range
@@ -288,8 +291,8 @@ def _in_key_order(store: Store, request: pb.RangeRequest, revision: int) -> Part
             count = known_count
             break
 
-    # Remember the count for the next page. Reads without a revision, such as those of a queue's head, are so frequent
-    # that they would evict all others.
+    # Remember the count for the next page, which starts right after `last_key`. Reads without a revision, such as those
+    # of a queue's head, are left out: they are so frequent that they would evict all others.
     more = returned < count and not request.count_only
     if more and 0 < request.revision <= store.revision:
         store.index.range_counts.add(last_key + b"\0", request.range_end, revision, count - returned)
@@ -308,7 +311,7 @@ def _filtered_or_sorted(store: Store, request: pb.RangeRequest, revision: int) -
 
     Sorting all keys in one step would block the server.
     """
-    limit = max(request.limit, 0)
+    limit = max(request.limit, 0)  # 0 means unlimited
     passes = _make_filter(request) if _has_filter(request) else None
     descending = request.sort_order == Range.DESCEND
     sort_position = _SORT_POSITIONS[request.sort_target]

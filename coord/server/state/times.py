@@ -62,7 +62,7 @@ class RevisionTimes:
         self._causes.append(cause)
 
     def read(self, first: int, last: int) -> TimesResponse:
-        """Return the first rows that apply to a range of revisions."""
+        """Return the rows for the revisions `first` to `last`. `more` is set if they exceed `ROWS_PER_RESPONSE`."""
         start = self.rows_before(first)
         end = bisect_right(self._revisions, last)
         rows = slice(start, min(end, start + ROWS_PER_RESPONSE))

@@ -212,7 +212,7 @@ class Transaction:
             # The metadata is the part of a `Record` that begins with the create revision.
             current = store.index.metadata(key)[position - CREATE_POSITION]
         else:
-            current = 0
+            current = 0  # the revisions and version of a key that does not exist
         return _satisfies(compare.result, current, getattr(compare, field))
 
     def _holds(self, compare: pb.Compare) -> Steps[bool]:
@@ -245,7 +245,7 @@ class Transaction:
         return compare.target != Compare.VALUE and _satisfies(result, 0, operand)
 
     def _check_revision(self, revision: int) -> None:
-        """Check a requested revision. Unlike in a standalone read, a negative value does not mean the latest."""
+        """Check a requested revision. 0 means the latest; unlike in a standalone read, a negative value does not."""
         if not revision:
             return
         if revision > self._revision:
@@ -276,6 +276,7 @@ class Transaction:
                     if previous is not None:
                         self._add(answer.response_put.prev_kv, previous)
                         yield len(previous) // UNIT_BYTES
+                # A shortcut for one key, without the generator of the general case below.
                 case "request_delete_range" if not operation.range_end and not operation.prev_kv:
                     key = operation.key
                     deleted = answer.response_delete_range
@@ -297,7 +298,11 @@ class Transaction:
             yield _OPERATION_UNITS
 
     def _add(self, response: Message, fields: bytes) -> bool:
-        """Add encoded fields to a response. If they would exceed the limit, add nothing and return False."""
+        """Add encoded fields to a response and return True.
+
+        If they would exceed the limit, add nothing and return False. `_bytes_left` then stays negative, which marks the
+        whole response as too large.
+        """
         self._bytes_left -= len(fields)
         if self._bytes_left < 0:
             return False
@@ -353,7 +358,7 @@ class Writer:
             raise Refused(KEY_NOT_FOUND)
 
     def put(self, request: pb.PutRequest) -> bytes | None:
-        """Execute a validated put. Return the previous record if requested."""
+        """Execute a validated put. Return the previous record if it is requested and the key existed."""
         store = self._store
         key = request.key
         value = request.value

@@ -66,7 +66,8 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
     """Check a Txn request: first its operations, then for duplicate keys.
 
     Raises:
-        Refused: If there are too many operations, an operation is invalid or empty, or a key is written twice.
+        Refused: If there are too many operations or levels of nesting, a comparison has no key, an operation is invalid
+            or empty, or a key is written twice.
     """
     puts: list[bytes] = []
     deletes: list[bytes] = []
@@ -92,7 +93,10 @@ def unpack(branch: Sequence[pb.RequestOp]) -> list[Operation]:
 def _check_operations(
     request: pb.TxnRequest, max_ops: int, puts: list[bytes], deletes: list[bytes], depth_left: int = MAX_TXN_DEPTH
 ) -> None:
-    """Check all operations, and add the keys that they write, in any branch, to `puts` and `deletes`."""
+    """Check all operations, and add the keys that they write, in any branch, to `puts` and `deletes`.
+
+    `max_ops` limits the comparisons and each branch separately. A nested transaction gets what the longest leaves.
+    """
     compares = request.compare[:]
     success = request.success[:]
     failure = request.failure[:]
@@ -132,7 +136,7 @@ def _may_conflict(puts: list[bytes], deletes: list[bytes]) -> bool:
 
 
 def _check_duplicates(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], KeyRanges]:
-    r"""Reject a branch that writes a key twice. Return the keys that it puts and the ranges that it deletes.
+    r"""Reject a branch that puts a key twice, or puts and deletes it. Return its put keys and deleted ranges.
 
     Two etcd quirks are preserved because they are visible to clients. In a delete, the open end "\0" is compared like a
     key, so the range is empty here. Deletes in a nested transaction conflict only with later operations.

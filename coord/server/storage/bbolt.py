@@ -95,6 +95,8 @@ def first_pages(tree_size: int) -> bytes:
     root = pages - 1
 
     meta_pages = b""
+    # Both describe the same tree. A reader uses the one with the higher transaction ID. The two zeros among the fields
+    # are the flags and the root sequence.
     for number, transaction in ((0, 2), (1, 1)):
         fields = _META_FIELDS.pack(_MAGIC, _VERSION, PAGE, 0, root, 0, _NO_FREE_PAGES, pages, transaction)
         meta_pages += _page(number, _META, 0, [fields + _CHECKSUM.pack(_fnv64(fields))])
@@ -267,7 +269,7 @@ class Database:
 
     def _leaves(self, root: int) -> Iterator[bytes]:
         """Yield the leaf pages below a page, from left to right."""
-        unread = self.size  # the branches of a corrupt file may form a cycle
+        unread = self.size  # limits the bytes visited, because the branches of a corrupt file may form a cycle
         waiting = [root]
         while waiting:
             number = waiting.pop()
@@ -299,7 +301,7 @@ def _damaged_page(number: int) -> DamagedFile:
 
 def _in_order(leaves: Iterable[bytes], flags: int) -> Iterator[Pair]:
     """Yield the pairs in leaf pages. All must have `flags`, and their keys must be in ascending order."""
-    previous = b""
+    previous = b""  # sorts before every valid key, so an empty key is rejected too
     for page in leaves:
         for record_flags, key, value in _read_leaf(page):
             if record_flags != flags or key <= previous:
@@ -310,6 +312,7 @@ def _in_order(leaves: Iterable[bytes], flags: int) -> Iterator[Pair]:
 
 def _read_leaf(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """Yield the flags, key and value of each record. Records must be contiguous and must not overlap."""
+    # A page that is too short even for its header fails the check below.
     elements = 0
     if len(page) >= _HEADER.size:
         _, _, elements, _ = _HEADER.unpack_from(page)

@@ -110,7 +110,7 @@ class FlushJob:
         write_format(transaction, self._databases)
 
     def _failure(self, error: Exception) -> BackendFull | BackendFailed:
-        """Return the error to raise for a failed flush. If the disk is full, the job may run again."""
+        """Return the error to raise for a failed flush. If the disk is full, set `state` so that it may run again."""
         index, _ = self.applied
         is_full = (
             isinstance(error, lmdb.MapFullError)
@@ -124,7 +124,7 @@ class FlushJob:
         return BackendFailed(f"a flush up to {index} failed: {error}")
 
     def _is_short_write(self, error: Exception) -> bool:
-        """Return True if LMDB's I/O error was caused by a short write to a full disk.
+        """Return True for an I/O error from LMDB while the disk is nearly full, which is how it reports a short write.
 
         Retrying is safe: the transaction was aborted, and the next one rewrites all of its pages.
         """

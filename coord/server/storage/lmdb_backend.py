@@ -80,7 +80,7 @@ class LmdbBackend:
 
     @classmethod
     def open(cls, files: Files, directory: Path, *, map_size: int = 0, overlay_limit: int = 0) -> LmdbBackend:
-        """Open the backend in `directory`, creating it if necessary.
+        """Open the backend in `directory`, creating it if necessary. Both sizes are in bytes; 0 selects the default.
 
         Raises:
             UnsupportedFormat: If it was written by a newer version.
@@ -275,7 +275,7 @@ class LmdbBackend:
             ) from error
 
     def adopt_copy(self) -> bool:
-        """Replace the database with the copy. Return False if the old file is in use. Then call `finish_copy`.
+        """Replace the database with the copy, or return False if a reader or flush uses it. Then call `finish_copy`.
 
         This blocks on a directory sync, because later flushes would be lost if a crash restored the old file.
         """

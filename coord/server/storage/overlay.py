@@ -131,6 +131,7 @@ class BucketOverlay:
 
     def seal(self) -> None:
         """Move the fresh changes to the sealed layer."""
+        # An unused sealed layer is replaced instead of merged into, which avoids copying the changes.
         if self.sealed.keys or self.sealed.deleted:
             self.sealed.merge(self.fresh)
         else:

@@ -15,7 +15,7 @@ from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY
 
 
 def read_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
-    """Return the format version recorded in the database."""
+    """Return the format version recorded in the database, or 1 if none is recorded."""
     stored = transaction.get(FORMAT_KEY, db=databases[Bucket.META])
     if not stored:
         return 1
@@ -44,7 +44,7 @@ def read_chunks(
                 yield chunk
             return
 
-        start = last_key + b"\0"
+        start = last_key + b"\0"  # the next possible key
         yield chunk
 
 
@@ -79,7 +79,7 @@ def read_many(transaction: lmdb.Transaction[bytes], database: Any, keys: Sequenc
 
 
 def read_applied(transaction: lmdb.Transaction[bytes], meta: Any) -> tuple[int, int]:
-    """Return the (index, term) of the last entry applied to the environment."""
+    """Return the (index, term) of the last entry applied to the environment, or (0, 0) if there is none."""
     index = transaction.get(APPLIED_INDEX, db=meta)
     term = transaction.get(APPLIED_TERM, db=meta)
     if index is None or term is None:

@@ -30,7 +30,7 @@ class Lookups:
         self._threads = ThreadPoolExecutor(max_workers=16, thread_name_prefix="coord-resolve")
 
     def refresh(self, question: str) -> Future[None]:
-        """Start a lookup, unless one is running."""
+        """Start a lookup, unless one is running, and return its future."""
         if question not in self._running or self._running[question].done():
             self._running[question] = self._threads.submit(self._update, question)
         return self._running[question]
@@ -43,6 +43,7 @@ class Lookups:
         return self.known.get(question, [])
 
     def _update(self, question: str) -> None:
+        """Look up and store the answer. A temporary failure keeps the previous one, and any other clears it."""
         try:
             self.known[question] = self._look_up(question)
         except (OSError, UnicodeError) as error:

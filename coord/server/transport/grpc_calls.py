@@ -60,7 +60,10 @@ class GrpcConnection(Connection):
         self._holding = holding
 
     def _read_preface(self) -> bool:
-        """Leave a gRPC client's preface unanswered while the server is holding connections."""
+        """Leave a gRPC client's preface unanswered, and return False, while the server is holding connections.
+
+        A held connection is aborted if it sends more than `_HELD_BYTES`.
+        """
         is_held = self._holding() and self._input.startswith(PREFACE)
         if not is_held:
             return super()._read_preface()
@@ -77,7 +80,7 @@ class GrpcConnection(Connection):
             self._loop.call_soon(self._refuse_excess)
 
     def _refuse_excess(self) -> None:
-        """Reject the newest calls, so that the oldest can finish."""
+        """Reject the newest calls with large buffers beyond `_BUFFERED_BYTES`, so that the oldest can finish."""
         total = 0
         for call in tuple(self.streams.values()):
             if isinstance(call, UnaryCall | _StreamingCall) and call.buffered > _SMALL_BUFFER_BYTES:
@@ -274,6 +277,7 @@ class UnaryCall(_Call):
 
         try:
             response = pending.result()
+            # A list holds the parts of a large encoded response, which are sent without being joined.
             if response.__class__ is list:
                 self._record(statuses.OK)
                 self._connection.writer.respond_parts(self, response)
@@ -352,7 +356,8 @@ class _StreamingCall(_Call):
         """Return up to `limit` of the requests that have arrived.
 
         Raises:
-            Refused: A request cannot be parsed or is too large, or the call was refused.
+            Refused: A request cannot be parsed or is too large, the call was refused, or the client ended the stream
+                inside a request or without the one that the method needs.
         """
         buffer = self._buffer
         requests = []
@@ -420,7 +425,7 @@ class StreamCall(_StreamingCall):
         """Return the next request, or None once the client has half-closed the stream.
 
         Raises:
-            Refused: The request cannot be parsed, or is too large.
+            Refused: See `_take_requests`.
         """
         while True:
             if requests := self._take_requests(1):
@@ -519,12 +524,16 @@ class BatchedCall(_StreamingCall):
             self._end(self._status_of(error))
 
     def _wake(self) -> None:
-        """Pass the next batch to the handler, unless the previous one is still being handled or sent."""
+        """Pass the next batch to the handler, or end the call if the client has finished and nothing is left.
+
+        Does nothing while the previous batch is still being handled or sent.
+        """
         if self._context is None or self._pending is not None or self.unsent:
             return
 
         try:
             if not self._requests and (self._buffer or self._refusal):
+                # This stream's part of the connection's limit, and at least one request.
                 share = 1 + _CONNECTION_REQUESTS // (1 + len(self._connection.streams))
                 self._requests = self._take_requests(min(_BATCH_REQUESTS, share))
 

@@ -74,6 +74,7 @@ class RequestHeaders:
             self._refuse(statuses.INTERNAL, f"malformed binary metadata {_text(value)!r} in header {key!r}")
 
     def _set_timeout(self, value: bytes) -> None:
+        """Parse a ``grpc-timeout``: digits followed by one letter for the unit, such as ``500m``."""
         digits = value[:-1]
         unit = _TIMEOUT_UNITS.get(value[-1:])
         if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:

@@ -149,7 +149,7 @@ class GrpcServer:
         self.holding = False
         for connection in tuple(self._connections):
             if isinstance(connection, GrpcConnection):
-                connection.data_received(b"")
+                connection.data_received(b"")  # makes it process the input that it has buffered
 
     async def stop(self, grace: float) -> None:
         """Stop accepting connections, let calls finish for at most `grace` seconds, and abort the rest."""
@@ -198,10 +198,10 @@ class GrpcServer:
                 waiting.add_done_callback(partial(_close_if_cancelled, client))
 
     async def _await_handshake(self, listener: _Listener, listening: socket.socket, client: socket.socket) -> None:
-        """Start TLS handshakes one at a time, and let the loop do other work in between.
+        """Admit a client, wait for its first bytes, and connect it. It is closed if it is not admitted or stays silent.
 
-        A handshake takes a millisecond or more: a thousand clients reconnecting together would block the loop for
-        seconds.
+        Clients are connected one at a time, and the loop does other work in between. A TLS handshake takes a
+        millisecond or more: a thousand clients reconnecting together would block the loop for seconds.
         """
         try:
             async with asyncio.timeout(_FIRST_BYTES_TIMEOUT_S):
@@ -259,7 +259,7 @@ class GrpcServer:
         return RequestHeaders(headers)
 
     def connection_opened(self, connection: Connection | HttpConnection) -> None:
-        """Register a new connection."""
+        """Register a new connection, and check its client's certificate. If the server is stopping, drain it."""
         self._connections[connection] = None
         self._no_connections.clear()
 
@@ -282,7 +282,7 @@ class GrpcServer:
             self._no_connections.set()
 
     def switch_protocol(self, connection: Connection, received: bytes) -> None:
-        """Fall back to HTTP/1.1."""
+        """Hand a connection and its `received` bytes to the HTTP/1.1 handler, or close it if there is none."""
         if self._http is None:
             connection.transport.close()  # the client would not be able to read an error
             return
@@ -291,6 +291,8 @@ class GrpcServer:
         connection.transport.set_protocol(http)
         http.connection_made(connection.transport)
         http.data_received(received)
+
+        # The socket stays open. `http` has registered itself in place of the HTTP/2 connection.
         self.connection_closed(connection)
 
     def open_stream(self, connection: Connection, stream_id: int, headers: RequestHeaders) -> None:
@@ -317,7 +319,7 @@ def _call_class(route: Route) -> _CallClass:
 def report_failure(
     table: Table, on_error: Callable[[BaseException], None], route: Route, error: BaseException
 ) -> Status:
-    """Report a handler's exception and return the status for the client."""
+    """Report a handler's exception, unless the server is stopping, and return the status for the client."""
     if not table.serving:
         # For example, a long read whose store was closed while it ran.
         return statuses.STOPPED

@@ -237,7 +237,8 @@ class Table:
         """Run the checks common to all calls. If a `Pending` is returned, the handler must wait for it.
 
         Raises:
-            Refused: The server is stopping, is a learner, has no leader, or the caller lacks the permission.
+            Refused: The server is starting, stopping or out of service, is a learner, or has no leader, or the caller
+                lacks the permission.
         """
         closed = not self.serving or (self.starting and route.method not in _SERVED_AT_START)
         if (closed and not route.always_served) or (self.out_of_service and route.needs_leader):
@@ -276,7 +277,7 @@ class Table:
         return Status(statuses.UNIMPLEMENTED, f"unknown service {service}")
 
     def _count_version(self, ctx: Context) -> None:
-        """Count a call in `client_versions`."""
+        """Count a call in `client_versions`. Raise `Refused` if the version is binary metadata."""
         version = ctx.call.metadata.get("client-api-version", "unknown")
         if isinstance(version, bytes):
             raise Refused(statuses.INVALID_CLIENT_API_VERSION)
@@ -289,7 +290,7 @@ class Table:
 
 
 def _log_slow_call(route: Route, code: int, seconds: float) -> None:
-    """Log a slow call, unless one that took about as long has just been logged."""
+    """Log a slow call, unless one that took at least half as long has just been logged."""
     metrics = route.metrics
     now = monotonic()
     if now >= metrics.logged_at + _SLOW_LOG_INTERVAL_S or seconds > 2 * metrics.logged_seconds:

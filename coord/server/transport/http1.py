@@ -116,7 +116,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
             if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):  # no response has been started
                 await self.respond(error.error_status_hint, f"{error}\n".encode(), [("Connection", "close")])
         except (ConnectionError, TimeoutError):
-            pass
+            pass  # the client has disconnected or is too slow
         except Exception as error:  # noqa: BLE001 - reported; other connections go on
             _log.error("an HTTP request failed", exc_info=error)
         finally:
@@ -127,7 +127,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         self._headers_only = False
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):
             request = await self._receive()
-        if not isinstance(request, h11.Request):
+        if not isinstance(request, h11.Request):  # the client closed the connection instead
             return False
 
         self._headers_only = request.method == b"HEAD"
@@ -245,6 +245,7 @@ class HttpExchange:
 
         Raises:
             BodyTooLarge: The body exceeds `limit` bytes.
+            TimeoutError: The client took longer than `_REQUEST_TIMEOUT_S` to send it.
         """
         body = bytearray()
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):

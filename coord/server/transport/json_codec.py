@@ -43,7 +43,10 @@ _INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 
 
 def _exact_number(text: str) -> int | float:
-    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits. Returns NaN for any other string."""
+    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits.
+
+    Returns NaN, which `_check` rejects, if the text is not an integer of at most `_INTEGER_DIGITS_MAX` digits.
+    """
     with suppress(ArithmeticError):
         number = Decimal(text)
         if number.is_finite() and number.adjusted() < _INTEGER_DIGITS_MAX and number == int(number):
@@ -73,7 +76,12 @@ def next_message(kind: Any, text: str, position: int) -> tuple[Any, int] | None:
 
 
 def parse_first(kind: Any, body: bytes) -> bytes:
-    """Return the first JSON value of a body, protobuf-encoded. Trailing data is ignored, as in etcd."""
+    """Return the first JSON value of a body, protobuf-encoded. Trailing data is ignored, as in etcd.
+
+    Raises:
+        Refused: The body has too many values, is not JSON, or does not match the message type `kind`.
+    """
+    # Commas and braces give an estimate of the number of values without parsing them.
     if body.count(b",") + body.count(b"{") > _VALUES_MAX:
         raise Refused(Status(statuses.RESOURCE_EXHAUSTED, f"the request has more than {_VALUES_MAX} JSON values"))
 

@@ -134,7 +134,7 @@ class Gateway:
         self._large = ThreadPoolExecutor(1, "coord-json-large")
 
     async def handle(self, exchange: HttpExchange) -> None:
-        """Handle a request."""
+        """Handle a request, and turn a refusal into a JSON error response."""
         try:
             await self._call(exchange)
         except Refused as refused:
@@ -173,7 +173,11 @@ class Gateway:
             await self._call_stream(route, call, stream)
 
     async def _read(self, exchange: HttpExchange, route: Route, method: Method, call: HttpCall) -> bytes:
-        """Read a request and return it protobuf-encoded."""
+        """Read a request and return it protobuf-encoded.
+
+        Raises:
+            Refused: The request is invalid or too large, or it is large and the caller is not authenticated.
+        """
         limit = self._receive_bytes_max
         try:
             text = await exchange.read_all(2 * limit)  # base64 needs 4/3 of the size
@@ -195,6 +199,7 @@ class Gateway:
         if self._table.authorizer is None:
             return
 
+        # Ask about a unary call that any user may make. The method's own rule is checked when it is called.
         unary = replace(route, method=route.method._replace(kind=Kind.UNARY), rule=Rule.USER)
         waiting = self._table.authorizer.authorize(Context(call), unary, None)
         if waiting is not None:
@@ -243,7 +248,7 @@ class Gateway:
         except Refused as refused:
             await stream.end(refused.status)
         except asyncio.CancelledError:
-            if context.ended is None:
+            if context.ended is None:  # the server did not end the stream, so this request was cancelled
                 raise
             await stream.end(context.ended)
         except ClientDisconnected:

@@ -29,7 +29,7 @@ def check_free(url: Url) -> None:
     """
     if url.is_unix:
         _free_path(url.path)
-    elif url.port:
+    elif url.port:  # for port 0, the system chooses a free one
         for bound in _bind_port(url.host, url.port):
             bound.close()
 

@@ -109,7 +109,7 @@ class TlsChannel:
             first_byte = await from_server.read(1)
             if not first_byte:
                 raise ConnectionError("no response after the TLS handshake; check that server's log")
-            self._report("")
+            self._report("")  # the connection works
 
             to_grpc.write(first_byte)
             with contextlib.suppress(ConnectionError):  # the calls report a lost connection

@@ -52,7 +52,7 @@ class History:
 
     def load(self) -> None:
         """Load the events from the backend."""
-        for _, stored in self._backend.scan(Bucket.V2, EVENT, NODE):
+        for _, stored in self._backend.scan(Bucket.V2, EVENT, NODE):  # events sort before nodes
             self._append(V2Event.FromString(stored))
 
     @property
@@ -70,7 +70,7 @@ class History:
         return [watcher for watchers in self._watchers.values() for watcher in watchers]
 
     def add(self, event: V2Event, deleted: Sequence[str]) -> None:
-        """Record an event and notify its watchers. `deleted` lists the keys that the event deleted."""
+        """Record an event and, unless it is a refresh, notify its watchers. `deleted` lists the keys it deleted."""
         self._append(event)
         self._backend.put(Bucket.V2, _event_record(event), event.SerializeToString())
 
@@ -118,6 +118,7 @@ class History:
             cause = f"the requested history has been cleared [{self.first_index}/{watcher.since}]"
             raise V2Error(Code.HISTORY_CLEARED, cause, self.last_index)
 
+        # Each index has one event, so those from `since` on are the last ones. `extendleft` restores their order.
         newest_first = islice(reversed(self._events), max(0, self.last_index + 1 - watcher.since))
         watcher.events.extendleft(event for event in newest_first if _matches_past(watcher, event))
 

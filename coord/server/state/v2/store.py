@@ -112,7 +112,7 @@ class V2Store:
         return earliest <= now
 
     def _list(self, node: V2Node, *, recursive: bool) -> Steps[Listing]:
-        """Return the contents of `node` if it is a directory, and with `recursive` those of all directories below."""
+        """Return the visible contents of `node` if it is a directory, and with `recursive` those of all below it."""
         listing: Listing = {}
         pending = [node.key] if node.dir else []
         while pending:
@@ -129,7 +129,10 @@ class V2Store:
         return listing
 
     def _preserve(self, directory: str) -> dict[str, V2Node]:
-        """Return a directory as it was when the current read began. Writers call this before they change it."""
+        """Return a directory as it was when the current read began, or as it is if no read is in progress.
+
+        Writers call this before they change a directory, so that a copy is kept for the read.
+        """
         if self._preserved is None:  # no read is in progress
             return self._directories[directory]
 
@@ -173,6 +176,8 @@ class V2Store:
             return None
 
         try:
+            # The empty key is the root. An in-order create only adds a child to it, and a comparison with a
+            # directory is rejected later, as NOT_A_FILE.
             if not (command.key or command.in_order or command.action == "compareAndDelete"):
                 raise self._error(Code.ROOT_READ_ONLY, "/")
             if command.action in ("delete", "compareAndDelete"):
@@ -185,7 +190,7 @@ class V2Store:
     def _create(self, command: V2Command) -> V2Event:
         key = command.key
         if command.in_order:
-            key = f"{command.key}/{self.index + 1:020}"
+            key = f"{command.key}/{self.index + 1:020}"  # named after its index, padded to sort in creation order
         if self._find(key) is not None:
             raise self._error(Code.KEY_EXISTS, key)
 
@@ -193,6 +198,7 @@ class V2Store:
         return self._publish(command, node, previous=None)
 
     def _set(self, command: V2Command) -> V2Event:
+        """Create a node or replace a file. A refresh needs an existing file, and keeps its value."""
         if command.refresh:
             previous: V2Node | None = self._require(command.key)
         else:
@@ -220,6 +226,7 @@ class V2Store:
         return node
 
     def _update(self, command: V2Command) -> V2Event:
+        """Change the expiration of an existing node, and the value of a file unless the command is a refresh."""
         previous = self._require_matching(command)
         if previous.dir and command.value:
             raise self._error(Code.NOT_A_FILE, command.key)
@@ -233,6 +240,7 @@ class V2Store:
         return self._publish(command, node, previous)
 
     def _delete(self, command: V2Command) -> Steps[V2Event]:
+        """Delete a node. A directory needs `recursive`, or `dir` if it is empty."""
         node = self._require_matching(command)
         if node.dir and not command.recursive:
             if not command.dir:
@@ -243,7 +251,7 @@ class V2Store:
 
     def _expire(self, command: V2Command) -> Steps[None]:
         """Delete the nodes that have expired by the command's time, but only a limited number."""
-        limit = self.index + EXPIRATIONS_PER_ENTRY
+        limit = self.index + EXPIRATIONS_PER_ENTRY  # each deletion is an event, which increments the index
         while self.index < limit and self.has_expired(command.time):
             _, key = self._expirations[0]
             yield from self._delete_tree(command, self._require(key))

@@ -154,7 +154,10 @@ def is_body_intact(data: bytes, frame: Frame) -> bool:
 
 
 def read_first_frame(data: bytes, segment: int) -> tuple[Frame, Metadata] | None:
-    """Return the first frame of a segment. This frame contains the salt, so its own check is unsalted."""
+    """Return the first frame of a segment and its metadata, or None if it is damaged or does not begin with metadata.
+
+    This frame contains the salt, so its own check is unsalted.
+    """
     frame = parse_header(data, position=0, segment=segment, salt=0)
     if frame is None or not is_body_intact(data, frame):
         return None

@@ -4,8 +4,8 @@ The log is divided into segments, segments into frames, and frames into records.
 so after a crash a write is either complete or absent.
 
 `Wal.encode` and the properties are used on the server's event loop. All other methods run on a single worker thread,
-one call at a time. When `write` returns, the data is on disk. Once a write has failed, every later call raises the same
-error, because the state of the disk is unknown.
+one call at a time. When `write` returns, the data is on disk. Once a write has failed, every later call but `close`
+raises the same error, because the state of the disk is unknown.
 
 Besides entries, the log contains snapshot marks (`SnapshotMetadata`). A mark records that the backend has persisted all
 effects up to an index, so recovery starts after the latest mark and older segments can be removed.
@@ -226,7 +226,9 @@ class Wal:
         self.write(self.encode(hard_state=None, entries=(), mark=mark))
 
     def purge(self, up_to_index: int) -> int:
-        """Remove the segments that contain nothing after `up_to_index` or the latest mark. Return the count.
+        """Remove the segments that end at or before both `up_to_index` and the latest mark. Return the count.
+
+        The current segment is always kept.
 
         Raises:
             WalFailed: If the disk failed.
@@ -279,7 +281,10 @@ class Wal:
         return mark, last
 
     def _append(self, records: list[bytes], first_index: int) -> None:
-        """Write the records as one frame, in a new segment if necessary, and sync it."""
+        """Write the records as one frame, in a new segment if necessary, and sync it.
+
+        `first_index` is the index of their first entry, or 0 if there is none. It names a new segment.
+        """
         need = frame_size(sum(map(len, records)))
         try:
             file = self._current_file()
@@ -306,6 +311,7 @@ class Wal:
         opening = [encode_metadata(self.metadata), encode_hard_state(self._hard_state), encode_mark(self._mark)]
         prepared = self._allocator.allocate(need + frame_size(sum(map(len, opening))))
 
+        # This frame tells the reader the salt, so it cannot be salted itself.
         buffers, last_crc = build_frame(opening, offset=0, segment=sequence, previous=self._last_crc, salt=0)
         prepared.file.write(buffers)
         prepared.file.sync()

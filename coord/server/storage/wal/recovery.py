@@ -151,6 +151,7 @@ class LogReader:
             self._apply_mark(record)
 
     def _apply_entry(self, entry: Entry) -> None:
+        """Append an entry, replacing any at or after its index. It must not leave a gap."""
         entries = self._entries
         if entries:
             keep = entry.index - entries[0].index
@@ -176,7 +177,7 @@ class LogReader:
             entries.clear()  # the snapshot came from a leader with a different log
 
     def _next_frame(self, data: bytes, segment: Segment, salt: int) -> Frame | None:
-        """Return the frame at the tail, or None if there is no intact one."""
+        """Return the frame at the tail, or None if there is no intact one. Raise if it breaks the chain of CRCs."""
         frame = parse_header(data, self._tail.position, segment.sequence, salt)
         if frame is None or not is_body_intact(data, frame):
             return None
@@ -186,7 +187,7 @@ class LogReader:
         return frame
 
     def _check_end(self, data: bytes, segment: Segment, salt: int, *, last: bool) -> None:
-        """Check that the last intact frame is followed by at most a torn write."""
+        """Check that the last intact frame is followed by at most a torn write, and note its length in the tail."""
         position = self._tail.position
         self._offset = position
         rest = len(data[position:].rstrip(b"\0"))  # preallocated space reads as zeros
@@ -258,7 +259,8 @@ def _is_torn_write(data: bytes, position: int, segment: int, *, salt: int, last_
     if not data[header_end:].strip(b"\0"):  # nothing was written after the header
         return True
 
-    # The header is neither intact nor lost, but a body follows. Check whether the header belonged to this log.
+    # The header is neither intact nor lost, but a body follows. If two or more of its fields are as expected, it is a
+    # header of this log that was damaged later. Otherwise the bytes are not a frame, and are discarded like a torn one.
     return count_matching_fields(data, position, segment, last_crc) < 2
 
 

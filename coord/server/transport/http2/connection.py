@@ -152,6 +152,7 @@ class Connection(asyncio.Protocol):
         if self._closed:
             return
 
+        # Stop serving a client that does not read its responses. `resume_writing` schedules the next slice.
         if self.writer.paused and self.transport.get_write_buffer_size() > _UNREAD_BYTES:
             self._set_reading(wanted=False)
             return
@@ -177,11 +178,16 @@ class Connection(asyncio.Protocol):
 
         if unfinished:
             self._schedule()
-        # Accept more input only once this is handled, so that it cannot pile up.
+        # Accept more input only once this is handled, so that it cannot pile up. A closed connection keeps reading, to
+        # notice when the client closes its side.
         self._set_reading(self._closed or not unfinished)
 
     def _read_preface(self) -> bool:
-        """Read the client's connection preface and send the server's. Return False if it is still incomplete."""
+        """Read the client's connection preface and send the server's.
+
+        Return False if it is still incomplete, or if the client does not speak HTTP/2. The server then takes the
+        connection over.
+        """
         preface = frames.PREFACE
         if not self._input.startswith(preface):
             if not preface.startswith(self._input):  # it is not HTTP/2, whatever follows
@@ -199,6 +205,7 @@ class Connection(asyncio.Protocol):
             (frames.MAX_HEADER_LIST_SIZE, LIST_BYTES),
         )
         payload = b"".join(frames.SETTING.pack(*setting) for setting in settings)
+        # Both frames are for stream 0, the connection. Its window is not a setting, and can only grow by an update.
         self._write(frames.frame(frames.SETTINGS, 0, 0, payload))
         self.writer.send_window_update(0, CONNECTION_WINDOW - frames.DEFAULT_WINDOW)
         self._monitor.schedule_ping()

@@ -79,7 +79,10 @@ class KeepaliveMonitor:
         self._set_timer(self._loop.call_later(_CLIENT_TIMEOUT_S, self._abort))
 
     def schedule_ping(self) -> None:
-        """Start pinging the client whenever it has been silent for too long."""
+        """Start pinging the client whenever it has been silent for too long, unless the policy disables pings.
+
+        Either way, this replaces the timer of `await_preface`.
+        """
         interval = self._policy.ping_after_s
         remaining = self.last_activity + interval - self._loop.time()
         if interval > 0:
@@ -109,14 +112,14 @@ class KeepaliveMonitor:
         self._abort = ignore
 
     def pings_too_often(self, *, has_streams: bool, sent_data: bool) -> bool:
-        """Count a ping from the client, and return whether it exceeds the limit.
+        """Count a ping from the client, and return whether more than `_PING_STRIKES_MAX` have come too early.
 
         Args:
             has_streams: The client has open calls.
             sent_data: The server sent data since the last ping. gRPC clients ping after receiving data to estimate
                 bandwidth, so such a ping is always allowed.
         """
-        now = self.last_activity
+        now = self.last_activity  # when the latest input arrived, which includes this ping
         previous = self._last_ping
         self._last_ping = now
 

@@ -76,7 +76,7 @@ class FrameReader:
         if self._consumed > CONNECTION_WINDOW // 2:
             consumed = self._consumed
             self._consumed = 0
-            self._writer.send_window_update(0, consumed)
+            self._writer.send_window_update(0, consumed)  # stream 0 is the connection
 
         if self._deferred and not unfinished:
             unfinished = self._process_deferred(deadline)
@@ -169,10 +169,10 @@ class FrameReader:
         return False
 
     def _late_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Discard data for a stream whose request has ended, or which got an early response."""
+        """Discard data for a stream whose request has ended, or which got an early response, and reset the stream."""
         self._check_opened(stream_id)
         if flags & PADDED:
-            _unpadded(payload)
+            _unpadded(payload)  # only to reject invalid padding
         self._reset_stream(stream_id, frames.STREAM_CLOSED)
 
     def _check_opened(self, stream_id: int) -> None:
@@ -310,7 +310,7 @@ class FrameReader:
         elif stream is not None:
             self._writer.grow_stream_window(stream, increment)
         elif stream_id > self.last_stream_id:
-            self._check_opened(stream_id)
+            self._check_opened(stream_id)  # raises; an update for a stream that has ended is ignored
 
     def _ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         if flags & ACK:

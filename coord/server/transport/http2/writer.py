@@ -95,14 +95,14 @@ class FrameWriter:
         self._write(frames.start(stream.stream_id))
 
         # Each chunk gets frames of its own. A small first part shares one with the prefix; a large one is not copied.
-        prefix = PREFIX.pack(0, sum(map(len, parts)))
+        prefix = PREFIX.pack(0, sum(map(len, parts)))  # 0: not compressed
         first = parts[0]
         if len(first) < frames.PAYLOAD_MAX:
             self._queue(stream, (prefix + first, *parts[1:]))
         else:
             self._queue(stream, (prefix, *parts))
 
-        self.end(stream, frames.end(stream.stream_id, 0, "", started=True))
+        self.end(stream, frames.end(stream.stream_id, 0, "", started=True))  # 0 is the status OK
 
     def room(self, stream: Stream) -> int:
         """Return how many bytes `send` would write immediately, including the prefix of each message."""
@@ -117,6 +117,7 @@ class FrameWriter:
             False if some data is queued. `Stream.on_sent` is then called once all of it has been sent.
         """
         self.sent_data = True
+        # Each message has a prefix: 0 for "not compressed", and its length.
         if len(messages) == 1:
             data = PREFIX.pack(0, len(messages[0])) + messages[0]
         else:
@@ -218,6 +219,7 @@ class FrameWriter:
     def send_queued(self) -> None:
         """Send queued data as far as the windows allow, up to a per-call limit."""
         ready = self._ready
+        # Sending shrinks the connection's window, so the window also measures how much this call has sent.
         window_at_limit = self.window - _SEND_BYTES
         frames_left = _SEND_FRAMES
 
