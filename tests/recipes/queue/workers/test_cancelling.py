@@ -97,17 +97,30 @@ def test_cancellations_do_not_end_a_worker(
     assert worker.running
 
 
-def test_a_lost_lease_frees_no_slot(client: coord.Client, hanging: Hanging) -> None:
+@pytest.mark.parametrize("cause", ["unreachable", "revoked"])
+def test_a_lost_lease_frees_no_slot(client: coord.Client, hanging: Hanging, cause: str) -> None:
     mail = client.queue("mail", ttl=TTL)
     job_id = mail.put("x")
     mail.consume(hanging).start()
     job = hanging.running(job_id)
 
-    client._backend.keeper.lose(job._hold.session, "unreachable")
+    if cause == "revoked":  # noticed by a fenced write, which fails as it would after a cancellation
+        with coord.connect(client.endpoints[0]) as operator:
+            operator.lease.revoke(job.lease)
+        with pytest.raises(JobLost):
+            job.put("result")
+    else:
+        client._backend.keeper.lose(job._hold.session, cause)
+
     assert job.lost.wait(PATIENCE)
     with pytest.raises(coord.WaitTimeout):
         mail.wait(job_id, timeout=0.3)
     assert hanging.jobs[job_id] is job
+
+    # A cancellation still gets the worker past the handler.
+    following = mail.put("y")
+    assert mail.cancel(job_id)
+    hanging.running(following)
 
 
 def test_a_job_that_is_cancelled_while_it_waits_for_a_slot_never_starts(
@@ -199,8 +212,7 @@ def test_a_failed_watch_is_replaced_with_the_next_job(
         until(lambda: not client._backend._hub._inboxes, "the watch has failed")
 
     mail.cancel(first)
-    with pytest.raises(JobLost):
-        job.put("result")
+    job._hold._missing()  # as the check after the next renewal would
 
     job = hanging.running(second)
     mail.cancel(second)
