@@ -155,14 +155,15 @@ async def _locate(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue
     count_content = Get(keys.job_key(job), count_only=True)
     read_taken = Get(keys.taken_key(job))
     read_dead = Get(keys.dead_key(job))
-    result = await retrier.txn(Txn(then=(read_claims, count_content, read_taken, read_dead)))
-    claims, content, taken, dead = map(result.range, range(4))
+    reads = (read_claims, count_content, read_taken, read_dead, *map(Get, keys.likely_ready_keys(job)))
+    result = await retrier.txn(Txn(then=reads))
+    claims, content, *states = map(result.range, range(len(reads)))
     revision = result.header.revision
     if not content.count:
         return None, {}, revision
 
-    # The keys of delayed and ready jobs do not begin with the ID, so they cannot be read directly.
-    item = taken.first or dead.first
+    # The keys of delayed and ready jobs do not begin with the ID, so they cannot always be read directly.
+    item = next((state.first for state in states if state.first), None)
     if item is None:
         item = await _search(keys, keys.delayed, job, revision=revision, retrier=retrier)
     if item is None:

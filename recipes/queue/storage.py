@@ -99,6 +99,18 @@ class QueueKeys:
         """Return the key of a ready job."""
         return self.ready + entry.slot.encode()
 
+    def likely_ready_keys(self, job: str) -> list[bytes]:
+        """Return the keys that a ready job usually has if it was enqueued without a priority or a delay.
+
+        Reading them saves a scan, which would overload the server if many callers gave up on a long queue together.
+        """
+        revision = parse_job_revision(job)
+        if not revision:
+            return []
+
+        # For the first put of a receipt, the revision in the slot is from just before the receipt's creation.
+        return [self.ready_key(QueueEntry(job, slot_revision=slot)) for slot in (revision, revision - 1)]
+
     def failures_of(self, job: str) -> bytes:
         """Return the prefix of a job's failures."""
         return self.failures + job.encode() + b"/"

@@ -77,12 +77,22 @@ def test_ids_stay_unique_if_a_restore_repeats_revisions(sandbox: Sandbox) -> Non
     assert ids == sorted(set(ids))
 
 
+def test_cancelling_a_plain_job_does_not_scan_the_queue(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
+    ids = [mail.put("first"), mail.put("second"), *mail.put_many(["in", "a batch"])]
+    requests = sandbox.clients[0].requests
+    requests.clear()
+
+    assert all(map(mail.cancel, ids))
+    assert not any(isinstance(request, Get) and request.revision for request in requests)
+
+
 @pytest.mark.parametrize("method", ["job", "discard", "cancel"])
 def test_looking_for_a_job_survives_a_compaction(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     mail = mail_queue(sandbox)
-    job_id = mail.put("x")
+    job_id = mail.put("x", priority=1)  # which takes a scan to find
     read = sandbox.clients[0].range
     compactions = [compact, compact]
 
