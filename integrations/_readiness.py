@@ -20,7 +20,7 @@ from coord import aio
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.servings import Serving, open_servings
 from coord._core.waiting import Mailbox
-from coord.errors import ClosedError, CoordError, PermissionDenied
+from coord.errors import ClosedError, PermissionDenied
 from coord.types import BackgroundFailure, Permission
 
 logger = logging.getLogger("coord.ready")
@@ -53,7 +53,7 @@ class Readiness:
 
     async def confirm_access(self, service: str | None = None, layout: Any = "coord") -> None:
         """Send a request until it succeeds, or the client is closed. With a `service`, it reads the service's keys."""
-        logged: type[CoordError] | None = None
+        logged: type[Exception] | None = None
         for attempt in itertools.count(1):
             try:
                 if service:
@@ -62,7 +62,7 @@ class Readiness:
                     await self._check_namespace()
             except ClosedError:
                 return
-            except CoordError as error:
+            except Exception as error:  # noqa: BLE001 - giving up would leave the worker unready until it restarts
                 if type(error) is not logged:
                     logged = type(error)
                     logger.warning("the application is not ready: %s", error)

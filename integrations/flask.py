@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+from contextlib import suppress
 
 import coord
 from coord._core import fork
@@ -11,7 +12,7 @@ from coord._core.coroutines import run_blocking
 from coord.integrations._readiness import Readiness
 
 try:
-    from flask import Flask
+    from flask import Flask, current_app
     from flask.typing import ResponseReturnValue
     from werkzeug.exceptions import Conflict, HTTPException, ServiceUnavailable
 except ImportError as error:
@@ -64,25 +65,42 @@ class Coord:
 
         for kind in (coord.LockTimeout, coord.CallTimeout, coord.Unavailable):
             app.register_error_handler(kind, refuse)
+
+        app.before_request(self._prepare_for_probes)
         app.extensions["coord"] = self
 
     def ready(self) -> tuple[dict[str, object], int]:
         """View for readiness probes: status 200 once this worker has started working, and until it is leaving.
 
-        The status is 503 until a request with the worker's credentials has succeeded. The first probe starts that
-        request, and waits for it for at most half a second. A later outage of coord's server only shows in the body.
+        The status is 503 until a request with the worker's credentials has succeeded. The first probe waits for it
+        for at most half a second. A later outage of coord's server only shows in the body.
 
         The status is also 503 if the renewal of leases or the watch stream has died, or if the registration of
         `coord.serving` was refused.
         """
+        return run_blocking(self._worker_readiness().respond())
+
+    def _prepare_for_probes(self) -> None:
+        """Start the request that `ready` depends on as soon as this worker serves anything.
+
+        A probe reaches only one of the workers, so a busy one may get its first probe much later, during an outage.
+        `init_app` is too early: it may run before a fork, or for a command that needs no server.
+        """
+        if fork.generation() in self._readiness or current_app.testing:
+            return
+
+        if self.ready in current_app.view_functions.values():
+            with suppress(coord.CoordError, RuntimeError):  # no server is configured, or no thread can be started
+                self._worker_readiness()
+
+    def _worker_readiness(self) -> Readiness:
+        """Return the readiness of this process. The first call starts its request."""
         client = coord.default_client()
         readiness = self._readiness.get(fork.generation())
 
-        # Not done in `init_app`, which may run before a fork, or for a command that needs no server.
         if readiness is None or readiness.client is not client:
             readiness = Readiness(client)
             confirm = readiness.confirm_access
             threading.Thread(target=lambda: run_blocking(confirm()), name="coord-ready", daemon=True).start()
             self._readiness[fork.generation()] = readiness
-
-        return run_blocking(readiness.respond())
+        return readiness

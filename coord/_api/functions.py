@@ -714,7 +714,7 @@ def serving(
         service: Name of the service.
         address: The address to advertise.
         drain: The delay in seconds between deregistration and server shutdown.
-        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check. `timeout` has no effect.
 
     Raises:
         UsageError: If an argument is invalid.

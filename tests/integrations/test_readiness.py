@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ REFUSED = (503, {"ready": False, "coord": "connected", "failures": 1})
 class Worker:
     """One worker of the application. `call` runs a function of its client, which in FastAPI is a coroutine function."""
 
+    get: Callable[[str], object]
     probe: Callable[[], tuple[int, dict[str, Any]]]
     client: Any
     call: Callable[[Callable[[], Any]], Any]
@@ -70,7 +72,8 @@ class Site:
             response = browser.get("/ready")
             return response.status_code, response.json()
 
-        return Worker(probe=probe, client=browser.portal.call(coordinator.client), call=browser.portal.call)
+        client = browser.portal.call(coordinator.client)
+        return Worker(get=browser.get, probe=probe, client=client, call=browser.portal.call)
 
     def _start_flask(self, service: str | None, address: str, check: Any) -> Worker:
         app = Flask("shop")
@@ -82,7 +85,8 @@ class Site:
             response = app.test_client().get("/ready")
             return response.status_code, response.get_json()
 
-        return Worker(probe=probe, client=coord.default_client(), call=lambda function: function())
+        client = coord.default_client()
+        return Worker(get=app.test_client().get, probe=probe, client=client, call=lambda function: function())
 
     def be_impatient(self) -> None:
         self.monkeypatch.setattr(_readiness, "WAIT_SECONDS", 0.01)
@@ -220,6 +224,23 @@ def the_server_goes_down_later(site: Site) -> None:
     assert body["coord"] in ("suspended", "lost")
 
 
+def the_first_probe_comes_during_a_later_outage(site: Site) -> None:
+    confirmed = threading.Event()
+    confirm_access = _readiness.Readiness.confirm_access
+
+    async def confirm_and_report(*arguments: Any) -> None:
+        await confirm_access(*arguments)
+        confirmed.set()
+
+    site.monkeypatch.setattr(_readiness.Readiness, "confirm_access", confirm_and_report)
+    worker = site.start(service=None)
+    worker.get("/another-page")
+    assert confirmed.wait(PATIENCE)
+
+    with site.server.partition():
+        assert worker.status() == 200
+
+
 def a_failed_worker(site: Site) -> None:
     site.allow("shop/coord/services/")
     worker = site.start()
@@ -266,6 +287,7 @@ def leaving(site: Site) -> None:
         a_registration_that_is_refused_later,
         the_server_is_down_at_the_start,
         the_server_goes_down_later,
+        the_first_probe_comes_during_a_later_outage,
         a_failed_worker,
         pytest.param(
             a_dead_keeper, marks=pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

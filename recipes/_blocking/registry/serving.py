@@ -69,7 +69,7 @@ class Serving(Checked):
         service: Name of the service.
         address: The address to advertise.
         drain: The delay in seconds between deregistration and server shutdown.
-        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check. `timeout` has no effect.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -229,7 +229,8 @@ class Serving(Checked):
                 run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
             served_address(self._address)  # raises if the previous worker left because of a second port
 
-            options: Any = {"id": id_of_address(address, layout), "timeout": None, **self._options}
+            options: Any = {"id": id_of_address(address, layout), **self._options}
+            options["timeout"] = None  # no caller waits, and a timeout during an outage would end the task
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True  # the key must outlive this worker until another has taken over
             # Servers behind one advertised address share the default ID, and that is no mistake.

@@ -19,6 +19,7 @@ from coord._system import listening as system
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry import listening
 from coord.recipes.registry.instance import parse_instance
+from coord.testing.server import FaultyServer
 from tests.support.waiting import until
 
 
@@ -228,6 +229,17 @@ def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_availab
             until(lambda: (item := one.get(registered.key)) and item.lease != lease, "the second worker has written")
             assert not one.instances("orders")[0].available
             second.results.put(True)
+
+
+def test_a_timeout_does_not_end_the_attempts_to_register(port):
+    with FaultyServer() as server, coord.connect(server.url) as client, ExitStack() as stack:
+        with server.partition():
+            stack.enter_context(client.serving("orders", "127.0.0.1:80", drain=0, timeout=0.1))
+            with pytest.raises((coord.CallTimeout, coord.Unavailable)):
+                client.get("key", timeout=1.5)  # outlasts the first attempt, which gets a second
+
+        until(lambda: server.direct.instances("orders") or client.failures, "the first write has ended")
+        assert not client.failures
 
 
 def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
