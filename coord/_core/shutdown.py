@@ -23,6 +23,18 @@ class ExitStage(enum.IntEnum):
     FLUSH_LOG = enum.auto()
 
 
+_INTERNAL_THREADS: Final = (
+    "coord-follow ",
+    "coord-keeper",
+    "coord-log",
+    "coord-names",
+    "coord-probe",
+    "coord-publish ",
+    "coord-report ",
+    "coord-watch",
+)
+"""How the names of the threads begin that run no jobs or callbacks, and so hold no locks for the application."""
+
 _handlers: Final[dict[Callable[[], object], ExitStage]] = {}
 _hooked_worker = -1  # fork generation of the multiprocessing worker in which the finalizer is registered
 _celery_child_exits = False
@@ -80,7 +92,7 @@ def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
 
 
 def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
-    """Run `shutdown`, unless that could take a lock from a thread of the application.
+    """Run `shutdown`, unless that could take a lock from a running thread.
 
     In that case, only withdraw the declarations. The leases then have to expire.
     """
@@ -88,8 +100,9 @@ def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
     _celery_child_exits = True
 
     # Celery joins no threads, and they run for up to a second longer. So daemon threads count too.
+    # So do those of periodic jobs: while `shutdown` waited for a run, the pool could not replace this child.
     others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
-    if all(thread.name.startswith("coord-") for thread in others):
+    if all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
         shutdown()
     else:
         withdraw_declarations()

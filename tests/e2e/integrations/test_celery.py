@@ -97,14 +97,23 @@ opened = []
 
 
 @app.task
-def keep(name, in_thread):
+def keep(name):
     opened.append(coord.config(f"/{{name}}/", defaults={{"level": 0}}).open())
     opened.append(coord.register(name, "127.0.0.1:1", ttl=300).open())
     coord.lock(name, ttl=300).acquire()
     while not opened[0].status().processes:
         time.sleep(0.05)
-    if in_thread:
-        threading.Thread(target=time.sleep, args=[300], daemon=True).start()
+    running = threading.Event()
+
+    def work():
+        running.set()
+        time.sleep(300)
+
+    if name == "threaded":
+        threading.Thread(target=work, daemon=True).start()
+    if name == "periodic":
+        coord.every(1, name=name).start(work)
+        running.wait()
     print(f"{{name}} is kept by {{os.getpid()}}.", flush=True)
 """
 
@@ -257,12 +266,12 @@ def has_exited(pid: str) -> bool:
 def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -> None:
     """Its locks remain if another thread, which might be using them, is still running."""
     worker = shop.worker("--max-tasks-per-child=1")
-    for name, in_thread in (("alone", False), ("threaded", True)):
-        shop.send("keep", name, in_thread)
+    for name in ("alone", "threaded", "periodic"):
+        shop.send("keep", name)
         worker.wait_for(f"{name} is kept by ")
         pid = worker.text.partition(f"{name} is kept by ")[2].partition(".")[0]
         until(partial(has_exited, pid), "the child has exited")
 
         assert not client.config(f"/{name}/").status().processes
         assert not client.instances(name)
-        assert client.lock(name).locked() == in_thread
+        assert client.lock(name).locked() == (name != "alone")
