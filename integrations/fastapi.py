@@ -290,10 +290,16 @@ def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
     dependants: list[Any] = [endpoint]
     for dependant in dependants:
         dependants += dependant.dependencies
-        for field in dependant.path_params:
-            value, errors = field.validate(parameters.get(field.alias))
+
+        # The context above is private. Without it, the route lists the parameters of a prefix as query parameters.
+        for field in (*dependant.path_params, *dependant.query_params):
+            name = getattr(field, "validation_alias", None) or field.alias
+            if name not in parameters:
+                continue
+
+            value, errors = field.validate(parameters[name])
             if not errors and type(value) in (int, float, UUID):
-                parameters[field.alias] = value
+                parameters[name] = value
 
     return parameters
 

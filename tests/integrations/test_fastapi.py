@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from typing import Annotated
 from uuid import UUID
 
+import fastapi
 import pytest
-from fastapi import APIRouter, Depends, FastAPI, WebSocket
+from fastapi import APIRouter, Depends, FastAPI, Request, WebSocket
 from fastapi.testclient import TestClient
 from starlette.applications import Starlette
 
@@ -184,6 +185,38 @@ def test_parameters_are_converted_wherever_they_are_declared():
         assert browser.get(path).json() == f"{tenant}/7/1.5"
         with browser.websocket_connect(path) as socket:
             assert socket.receive_text() == f"{tenant}/7/1.5"
+
+
+def test_a_prefix_is_converted_without_fastapis_private_context():
+    bound, app = make()
+    router = APIRouter()
+
+    async def hide_context(request: Request) -> None:
+        request.scope.get("fastapi", {}).pop("effective_route_context", None)
+
+    @router.get("/report", dependencies=[Depends(hide_context)])
+    async def report(shop: int, guard: Annotated[coord.aio.Guard, Depends(bound.lock("{shop}"))]) -> str:
+        return guard.name
+
+    app.include_router(router, prefix="/{shop}")
+    with TestClient(app) as browser:
+        assert browser.get("/07/report").json() == "7"
+
+
+def test_a_parameter_with_a_validation_alias_is_converted():
+    bound, app = make()
+    lock = Depends(bound.lock("{id}"))
+
+    # Older versions of FastAPI ignore the alias, and need the parameter's own name in the path.
+    @app.get("/{id}/{number}")
+    async def report(
+        number: Annotated[int, fastapi.Path(validation_alias="id")], guard: Annotated[coord.aio.Guard, lock]
+    ) -> list[str]:
+        return [str(number), guard.name]
+
+    with TestClient(app) as browser:
+        number, name = browser.get("/07/08").json()
+    assert (number, name) in [("7", "7"), ("8", "07")]
 
 
 def test_a_lock_can_only_refer_to_parameters_of_the_path():
