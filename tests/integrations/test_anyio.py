@@ -27,9 +27,15 @@ async def in_a_periodic_job(client: coord.aio.Client, work: Work) -> None:
     await client.every(1, name="job").run(job)
 
 
+async def let_the_loop_run() -> None:
+    for _ in range(100):
+        await asyncio.sleep(0)
+
+
 @pytest.mark.parametrize("run", [in_a_lock, in_a_periodic_job])
+@pytest.mark.parametrize("also_by_asyncio", [False, True])
 def test_waiting_for_a_thread_does_not_spin(
-    run: Callable[..., Awaitable[None]], monkeypatch: pytest.MonkeyPatch
+    run: Callable[..., Awaitable[None]], also_by_asyncio: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coord.recipes.scheduling.every.exit_on_sigterm", lambda: None)
     started = threading.Event()
@@ -53,17 +59,56 @@ def test_waiting_for_a_thread_does_not_spin(
             task = asyncio.create_task(run_in_scope())
             await asyncio.to_thread(started.wait, PATIENCE)
             scope.cancel()
-            for _ in range(100):
-                await asyncio.sleep(0)
+            await let_the_loop_run()
+            if also_by_asyncio:
+                task.cancel()
+                await let_the_loop_run()
 
             cancellations = task.cancelling()
             was_locked = await client.lock("a").locked()
             finish.set()
-            await task
+            await asyncio.wait([task])
 
             assert cancellations < 5
             assert was_locked
-            assert scope.cancelled_caught
+            assert task.cancelled() == also_by_asyncio
+            assert scope.cancelled_caught != also_by_asyncio
             assert not await client.lock("a").locked()
 
     asyncio.run(main())
+
+
+def test_closing_in_a_cancelled_scope_waits_for_a_running_job() -> None:
+    """Otherwise the client revokes the job's lease, and another process starts a run beside it."""
+    started = threading.Event()
+    finish = threading.Event()
+    lost: list[bool] = []
+
+    def block(held: coord.aio.Guard) -> None:
+        started.set()
+        finish.wait(PATIENCE)
+        lost.append(held.lost.is_set())
+
+    async def job(held: coord.aio.Guard) -> None:
+        await held.to_thread(block, held)
+
+    async def main() -> None:
+        scope = anyio.CancelScope()
+
+        async def serve() -> None:
+            with scope:
+                async with coord.aio.connect("memory://") as client:
+                    client.every(1, name="job", guard="held").start(job)
+                    await anyio.sleep_forever()
+
+        task = asyncio.create_task(serve())
+        await asyncio.to_thread(started.wait, PATIENCE)
+        scope.cancel()
+        await asyncio.wait([task], timeout=0.3)  # time in which a faulty close revokes the lease
+
+        finish.set()
+        await task
+        assert scope.cancelled_caught
+
+    asyncio.run(main())
+    assert lost == [False]
