@@ -25,8 +25,8 @@ REST_SILENT: Final = 5.0
 SEARCH_INTERVAL: Final = 0.5
 """Seconds between searches for a member that responds, so that a slow cluster is not flooded with connections."""
 
-SEARCH_INTERVAL_LIMIT: Final = 2.0
-"""That interval grows to this many seconds while the searches continue."""
+CANDIDATE_INTERVAL: Final = 2.0
+"""Seconds before a search tries the same member again. Each try that times out costs that member a new connection."""
 
 
 @dataclass(slots=True)
@@ -55,8 +55,8 @@ class Endpoints:
         self._rng = rng
         self._rests = {endpoint: _Rest() for endpoint in endpoints}
         self._candidates = rng.sample(self.all, len(self.all))  # least recently tried first
+        self._next_try = dict.fromkeys(self.all, -math.inf)  # when each may be a candidate again
         self._next_search = -math.inf
-        self._searching_since = 0.0
         self._switched = (self.all[0], -math.inf)  # the endpoint and the time of the last `switch`
         self._lock = threading.RLock()  # reentrant: a signal handler may make a call while the lock is held
 
@@ -107,27 +107,24 @@ class Endpoints:
             usable = [
                 endpoint
                 for endpoint in self._candidates
-                if endpoint not in avoid and self._rests[endpoint].until <= now
+                if endpoint not in avoid and self._rests[endpoint].until <= now and self._next_try[endpoint] <= now
             ]
             if now < self._next_search or not usable:
                 return None
-
-            # While searches follow each other, each interval is as long as all earlier ones together.
-            if now > self._next_search + SEARCH_INTERVAL_LIMIT:
-                self._searching_since = now
-            interval = max(now - self._searching_since, SEARCH_INTERVAL)
-            self._next_search = now + min(interval, SEARCH_INTERVAL_LIMIT)
+            self._next_search = now + SEARCH_INTERVAL
 
             # Prefer the current endpoint. The chosen one moves to the end, so that the others get their turn.
             chosen = next((endpoint for endpoint in usable if endpoint == self.current), usable[0])
             others = [endpoint for endpoint in self._candidates if endpoint != chosen]
             self._candidates = [*others, chosen]
+            self._next_try[chosen] = now + CANDIDATE_INTERVAL
             return chosen
 
     def switch(self, endpoint: Endpoint, now: float) -> None:
         """Use a candidate that has responded promptly."""
         self.current = endpoint
         self._switched = (endpoint, now)
+        self._next_try[endpoint] = now
 
     def confirmed(self, now: float) -> bool:
         """Return whether the current endpoint has just responded promptly, so that no search is needed."""

@@ -2,7 +2,8 @@
 
 A member is often slow because it is overloaded. If every slow call checked on it several times per second, the checks
 would slow it down further, and cause more checks. Calls therefore share their checks, and send them less often the
-longer the member stays slow.
+longer the member stays slow. A member that only waits for an election responds to a check promptly, so a check that is
+itself slow makes them back off immediately.
 """
 
 from __future__ import annotations
@@ -28,10 +29,59 @@ _RESET_AFTER: Final = 4
 """The intervals start over after this multiple of the first without a slow call. It cannot be 0: a caller that sends
 one slow write after another has none that is slow at the start of each."""
 
+_OVERLOAD_PATIENCE: Final = 4
+"""A member that has responded late gets this many times as long for its next responses. Otherwise, every check would
+start a search for another member, whose new connection costs a server as much as five checks."""
+
 
 class _Request(NamedTuple):
     sent_at: float
     call: UnaryCall
+
+    def is_unanswered(self, since: float, patience: float) -> bool:
+        """Return whether it was sent at or after `since`, and has had no response for `patience` seconds."""
+        return self.call.answer is None and since <= self.sent_at <= now() + TIMER_SLACK - patience
+
+
+class Schedule:
+    """The intervals of checks, during a period in which calls are slow.
+
+    Attributes:
+        first: The first interval, in seconds.
+        slow_since: When the period began.
+        overdue: The period's first check that had no response within the first interval.
+    """
+
+    __slots__ = ("_slow_at", "first", "overdue", "slow_since")
+
+    def __init__(self, first: float) -> None:
+        self.first = first
+        self.slow_since = 0.0
+        self.overdue: UnaryCall | None = None
+        self._slow_at = -math.inf
+
+    def record_slow_call(self, instant: float) -> None:
+        """Extend the period, or begin a new one."""
+        if instant - self._slow_at > _RESET_AFTER * self.first:
+            self.slow_since = instant
+            self.overdue = None
+        self._slow_at = instant
+
+    @property
+    def interval(self) -> float:
+        """The current number of seconds between two checks of one kind."""
+        longest = _LONGEST * self.first
+        if self.overdue is not None:
+            return longest
+
+        grown = (self._slow_at - self.slow_since) * _GROWTH
+        return min(max(grown, self.first), longest)
+
+    @property
+    def shows_overload(self) -> bool:
+        """Whether a check has had a late response in this period. A dead member would have sent none."""
+        overdue = self.overdue
+        return overdue is not None and overdue.answer is not None
 
 
 class SharedCheck:
@@ -39,39 +89,27 @@ class SharedCheck:
 
     Whichever call finds it due sends it on its own connection. It is thread-safe without a mutex: a race costs at most
     an additional check.
-
-    Args:
-        first: The first interval, in seconds.
     """
 
-    __slots__ = ("_answered", "_first", "_latest", "_needed_at", "_needed_since")
+    __slots__ = ("_answered", "_latest", "_schedule")
 
-    def __init__(self, first: float) -> None:
-        self._first = first
-        self._needed_since = 0.0
-        self._needed_at = -math.inf
+    def __init__(self, schedule: Schedule) -> None:
+        self._schedule = schedule
         self._latest = _Request(-math.inf, UnaryCall())
         self._answered = self._latest  # the newest of the earlier requests that had a response
-
-    @property
-    def _interval(self) -> float:
-        """The current number of seconds between two checks."""
-        grown = (self._needed_at - self._needed_since) * _GROWTH
-        return min(max(grown, self._first), _LONGEST * self._first)
 
     def send_if_due(self, since: float, send: Callable[[], UnaryCall]) -> None:
         """Record that a call is slow. Send a check if an interval has passed, both after `since` and the last one."""
         instant = now()
-        if instant - self._needed_at > _RESET_AFTER * self._first:
-            self._needed_since = instant
-        self._needed_at = instant
+        schedule = self._schedule
+        schedule.record_slow_call(instant)
 
         latest = self._latest
-        if latest.call.answer is None and latest.sent_at >= since:
-            # Wait for its response, but not forever: it may be on a dead connection, or on one that is no longer read.
-            due = latest.sent_at + _LONGEST * self._first
-        else:
-            due = max(latest.sent_at, since) + self._interval
+        if schedule.overdue is None and latest.is_unanswered(schedule.slow_since, patience=schedule.first):
+            schedule.overdue = latest.call
+
+        # An unanswered check does not prevent the next: it may be on a dead connection, or one that is no longer read.
+        due = max(latest.sent_at, since) + schedule.interval
         if instant + TIMER_SLACK < due:
             return
 
@@ -87,10 +125,14 @@ class SharedCheck:
                 return call.answer
         return None
 
-    def is_unanswered(self, since: float, patience: float) -> bool:
-        """Return whether a check that was sent after `since` has had no response for `patience` seconds."""
-        sent_at, call = self._latest
-        return call.answer is None and since < sent_at <= now() + TIMER_SLACK - patience
+    def shows_silence(self, since: float, patience: float) -> bool:
+        """Return whether a check that was sent after `since` has had no response for `patience` seconds.
+
+        An overloaded member gets longer.
+        """
+        if self._schedule.shows_overload:
+            patience *= _OVERLOAD_PATIENCE
+        return self._latest.is_unanswered(since, patience)
 
 
 class Checks:
@@ -99,13 +141,15 @@ class Checks:
     Attributes:
         health: Whether the member responds at all.
         leader: Whether it has a leader, and in which term.
+        schedule: Common to both, because an overloaded member is slow for every kind of call.
     """
 
-    __slots__ = ("health", "leader")
+    __slots__ = ("health", "leader", "schedule")
 
     def __init__(self, first_interval: float) -> None:
-        self.health = SharedCheck(first_interval)
-        self.leader = SharedCheck(first_interval)
+        self.schedule = Schedule(first_interval)
+        self.health = SharedCheck(self.schedule)
+        self.leader = SharedCheck(self.schedule)
 
 
 class SilenceCheck:

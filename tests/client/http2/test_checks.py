@@ -18,7 +18,7 @@ class Member:
     """Receives the requests of a check, on a clock that advances only in `wait`."""
 
     def __init__(self) -> None:
-        self.check = checks.SharedCheck(STEP)
+        self.check = checks.Checks(STEP).leader
         self.now = 0.0
         self.response: bytes | None = b""
         self.requests: dict[float, UnaryCall] = {}
@@ -69,9 +69,9 @@ def test_intervals_start_over_only_when_calls_are_no_longer_slow(member: Member)
 def test_a_check_without_a_response_delays_the_next_by_two_seconds(member: Member) -> None:
     member.response = None
     assert member.wait(5) == [0.25, 2.25, 4.25]
-    assert member.check.is_unanswered(since=4, patience=0.75)
-    assert not member.check.is_unanswered(since=4, patience=1)
-    assert not member.check.is_unanswered(since=4.5, patience=0.25)
+    assert member.check.shows_silence(since=4, patience=0.75)
+    assert not member.check.shows_silence(since=4, patience=1)
+    assert not member.check.shows_silence(since=4.5, patience=0.25)
 
 
 def test_a_check_says_nothing_about_a_call_that_began_after_it(member: Member) -> None:
