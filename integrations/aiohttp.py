@@ -46,7 +46,7 @@ def middleware() -> aiohttp.ClientMiddlewareType:
                 sent = not isinstance(error, UNSENT)
                 if not attempts.another(request.method, sent=sent, rereadable=rereadable):
                     raise
-            except TimeoutError:  # a slow instance is avoided from now on, but the request is not sent again
+            except TimeoutError:  # a slow instance is avoided for a while, but the request is not sent again
                 attempts.failed()
                 raise
 

@@ -118,7 +118,7 @@ def _another(attempts: Attempts, request: Any, error: Exception) -> bool:
     """Report the failure if the instance caused it. Select another and return True if the request can be retried."""
     httpx = _library_of(request)
 
-    # A slow instance is avoided from now on, but the request is not sent again.
+    # A slow instance is avoided for a while, but the request is not sent again.
     if isinstance(error, (httpx.ReadTimeout, httpx.WriteTimeout)):
         attempts.failed()
     if not isinstance(error, (httpx.NetworkError, httpx.RemoteProtocolError, httpx.ConnectTimeout)):

@@ -57,7 +57,7 @@ class Adapter(HTTPAdapter):
                 rereadable = isinstance(request.body, (bytes, str, type(None)))
                 if not attempts.another(str(request.method), sent=_sent(error), rereadable=rereadable):
                     raise
-            except requests.Timeout:  # a slow instance is avoided from now on, but the request is not sent again
+            except requests.Timeout:  # a slow instance is avoided for a while, but the request is not sent again
                 attempts.failed()
                 raise
             else:

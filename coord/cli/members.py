@@ -87,7 +87,7 @@ def _promote(client: Client, member_id: int) -> None:
         except RequestRefused as refused:
             if refused.text != LEARNER_NOT_READY.text:
                 raise
-            Mailbox().wait(_RETRY_SECONDS)  # sleeps, since nothing is posted
+            Mailbox().wait(_RETRY_SECONDS)  # nothing is posted, so this replaces the banned `time.sleep`
         else:
             return
 

@@ -69,6 +69,7 @@ class LostServices:
                 self.forget(service)
 
     async def _is_problem(self, loss: Loss) -> bool:
+        """Return whether the loss is recent, its service has no instance, and no drain explains that."""
         """Return whether a loss is recent, has left its service without instances, and is not covered by a drain."""
         if time.time() - loss.time > REMEMBERED_SECONDS:
             return False

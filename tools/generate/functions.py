@@ -181,7 +181,7 @@ def signature(module: Source, name: str, imports: Imports) -> tuple[ast.argument
 
 
 def arguments(parameters: ast.arguments) -> Iterator[str]:
-    """Yield the arguments that forward these parameters."""
+    """Yield the arguments that forward these parameters, except for the positional-only ones."""
     for parameter in parameters.args:
         yield parameter.arg
     if parameters.vararg:

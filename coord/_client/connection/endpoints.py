@@ -89,7 +89,7 @@ class Endpoints:
             self._rests[endpoint] = _Rest()
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
-        """Record that the endpoint did not respond: it rests for a while, and is no longer the current one."""
+        """Record a failure of the endpoint: it is avoided for a moment, and is no longer the current one."""
         with self._lock:
             rest = self._rests.get(endpoint)
             # Many calls fail together when a connection breaks. They count as one failure.

@@ -99,7 +99,12 @@ class SharedCheck:
         self._answered = self._latest  # the newest of the earlier requests that had a response
 
     def send_if_due(self, since: float, send: Callable[[], UnaryCall]) -> None:
-        """Record that a call is slow. Send a check if an interval has passed, both after `since` and the last one."""
+        """Record that a call is slow. Send a check if both `since` and the last check are an interval ago.
+
+        Args:
+            since: The start of the caller's wait, or of the silence. An earlier check says nothing about that.
+            send: Sends the check.
+        """
         instant = now()
         schedule = self._schedule
         schedule.record_slow_call(instant)

@@ -119,5 +119,5 @@ def _read_expiry(flag: str, path: str) -> float | None:
     certificates = (first, *context.get_ca_certs())
     times = [ssl.cert_time_to_seconds(str(certificate["notAfter"])) for certificate in certificates]
 
-    # A chain is valid until its first certificate expires, and a bundle of CAs until its last one does.
+    # A chain expires as soon as any of its certificates does, and a bundle of CAs only when all have.
     return max(times) if flag.endswith("ca-file") else min(times)

@@ -186,12 +186,17 @@ class Every(Named):
 
     @as_coroutine
     def _program(self, backend: Backend, function: Callable[..., object]) -> None:
-        """Wait to become the leader, run the job on schedule, and start over whenever leadership ends."""
-        job = JobRunner[Guard](backend, self._options, time.time)
+        """Wait to become the leader, run the job on schedule, and start over whenever leadership ends.
+
+        `JobRunner` has the algorithm, and is shared by blocking and asyncio code. `run_blocking` marks the calls into such
+        shared code, and `as_coroutine` the functions that it calls back.
+        """
+        runner = JobRunner[Guard](backend, self._options, time.time)
 
         @as_coroutine
-        def body(held: Guard, run: JobRun) -> JobRun:
-            arguments = {} if self._guard is None else {self._guard: held}
+        def run_once(guard: Guard, run: JobRun) -> JobRun:
+            """Call the function, and return `run` with its outcome."""
+            arguments = {} if self._guard is None else {self._guard: guard}
             error = try_call(function, **arguments)
             if error is None:
                 return run._done(time.time(), result=None)
@@ -200,18 +205,20 @@ class Every(Named):
             return run._failed(time.time(), error)
 
         @as_coroutine
-        def lead() -> None:
-            by = describe_caller(self._client)
-            held = Guard(run_blocking(job.take(by)), self.name)
-            log_election(self.name, held.fence)
+        def lead_one_term() -> None:
+            """Wait to be elected, and follow the schedule until leadership ends."""
+            owner = describe_caller(self._client)
+            guard = Guard(run_blocking(runner.take(owner)), self.name)
+            log_election(self.name, guard.fence)
 
             with suppress(*LEADERSHIP_ENDED):  # the guard logs the loss
-                with held:
-                    with lost_on_close(backend, held):
-                        run_blocking(job.lead(held, by, body))
+                with guard:
+                    with lost_on_close(backend, guard):
+                        run_blocking(runner.lead(guard, owner, run_once))
 
+        # `retry_forever` repeats only after an error. It returns when a term has ended.
         while True:
-            run_blocking(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
+            run_blocking(retry_forever(backend, repr(self), lead_one_term, ttl=self._options.ttl))
 
 
 class ScheduledFunction(Checked, Generic[P, R]):
