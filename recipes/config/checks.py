@@ -53,7 +53,10 @@ def check_texts(texts: Mapping[str, str], published: Published) -> list[str]:
 
 
 def unknown_fields(paths: Iterable[str], published: Published) -> list[str]:
-    """Return the paths that no running process has, or none if a schema is missing or no process is running."""
+    """Return the paths that no running process has, or none if a schema is missing or no process is running.
+
+    A path that a schema rejects as unknown is not included.
+    """
     schemas = [schema for schema, _ in published]
     if not schemas or None in schemas:
         return []
@@ -100,7 +103,7 @@ def _problem(schema: Any, text: str) -> str | None:
     if schema is False:
         return "no such field"
 
-    # Decode the text as that process would.
+    # Decode the text as that process would. ``x-text`` marks plain text, and ``x-quoted`` text that may have quotes.
     leaf = Leaf(text=schema.get("x-text") is True, nullable=_is_nullable(schema), quoted=schema.get("x-quoted") is True)
     return _value_problem(schema, decode(text, leaf))
 
@@ -116,7 +119,7 @@ def _value_problem(schema: Any, value: Any) -> str | None:
     except ValidationError as error:
         return error.errors()[0]["msg"]
 
-    # The validator knows nothing of ``x-entries``, so the entries of a map are checked one by one.
+    # ``x-entries`` has a schema for each entry of a map in the defaults. The validator ignores it.
     entries = _without_null(schema).get("x-entries", {})
     for name, entry_value in (as_record(value) or {}).items():
         entry_schema = entries.get(entry_digest(name))

@@ -58,7 +58,7 @@ def _read_like(hint: Any, text: str) -> Any:
     """Return the text as a value of the hint's type, or None if the hint does not apply."""
     parsed = json_or_text(text)
     if isinstance(hint, str):
-        # A boolean does not fit: as a string, false would be truthy.
+        # Only a number or the file's own value stays text. A boolean does not fit: as a string, false would be truthy.
         if text == hint or type(parsed) in (int, float):
             return text
         return None

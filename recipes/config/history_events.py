@@ -1,4 +1,8 @@
-"""The history of configurations: which fields changed, and which processes applied or rejected that."""
+"""The history of configurations: which fields changed, and which processes applied or rejected that.
+
+Three families of keys take part: history entries, the reports of processes, and `OUTSIDE`, the keys that are not below
+``coord/``, among which are the fields. A configuration's name is its prefix.
+"""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def json_schema_of(model: Any, schema: Record) -> JsonSchema:
     if model is dict:
         return {"type": "object", "properties": _describe_defaults(schema)}
 
-    if schema.wraps_root:
+    if schema.wraps_root:  # a `RootModel` of a single value, which is stored as the field "root"
         root = _Walk().describe(adapter(model).core_schema, schema.fields["root"])
         return {"type": "object", "properties": {"root": root}}
     return _Walk().describe(adapter(model).core_schema, schema)
@@ -62,7 +62,7 @@ def _describe_defaults(record: Record) -> dict[str, JsonSchema]:
 
 
 def _describe_default(node: Node) -> JsonSchema:
-    """Describe a field whose type is implied by its default."""
+    """Describe a field whose type, `node.like`, is implied by its default."""
     if node.like is None:  # the default implies no type, so any value and any field below it is accepted
         return {"additionalProperties": {}}
 
@@ -168,7 +168,7 @@ class _Walk:
         nodes = node.fields if isinstance(node, Record) else {}
         schema = self._if_certain({"type": "object"})
         schema["properties"] = {name: self.describe(member, nodes.get(name)) for name, member in fields.items()}
-        if not isinstance(node, Record) or node.closed:
+        if not isinstance(node, Record) or node.closed:  # a closed record drops unknown fields
             return schema
 
         # Unknown fields reach the model, which allows or forbids them. An unknown name might be an alias, however.

@@ -146,7 +146,7 @@ def schema_of(model: Any) -> Record:
 
     # Only a `RootModel` may consist of a single value.
     if isinstance(schema, Leaf) or schema.via_alias:
-        if root is model:
+        if root is model:  # it is not a `RootModel`
             raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
         schema = Record(fields={"root": schema}, closed=True, wraps_root=True)
 
@@ -330,7 +330,7 @@ def union_members(kind: Any) -> tuple[Any, ...]:
 
 
 def is_text(kind: Any) -> bool:
-    """Return whether values of a type are stored as plain text."""
+    """Return whether values of a type are stored as plain text, rather than as JSON."""
     if get_origin(kind) is types.UnionType:
         return False
     if get_origin(kind) is Literal:
@@ -361,7 +361,8 @@ def decode(text: str, leaf: Leaf) -> Any:
     if leaf.text:
         return text
 
-    # Programs without these defaults quote a string that looks like JSON, and store None as null.
+    # A field that is known to be a string may be stored with or without quotes: a program that does not know its type
+    # quotes a string that looks like JSON, and stores None as null. Any other JSON, such as 1.10, is taken as text.
     value = json_or_text(text)
     is_string = leaf.quoted or (leaf.like is not None and is_text(leaf.like))
     if is_string and not isinstance(value, str | None):
@@ -370,7 +371,9 @@ def decode(text: str, leaf: Leaf) -> Any:
 
 
 def conform(value: Any, node: Node | None, path: str) -> Any:
-    """Convert a value to the type of its default. None is always accepted, and a model's fields are left to the model.
+    """Convert a value to `node.like`, the type that the field's default implies if there is no model.
+
+    None and `DEFAULT` are always accepted. The fields of a model have no such type, and are left to the model.
 
     Raises:
         ConfigInvalid: If that is not possible.
@@ -520,7 +523,7 @@ def find_field(schema: Record, path: str) -> Node | None:
 
 
 def leaf_at(schema: Record, path: str) -> Leaf:
-    """Return the schema of the scalar at a path."""
+    """Return how to encode a value at a path. If the field is not a `Leaf`, that is as JSON."""
     node = find_field(schema, path)
     if isinstance(node, Leaf):
         return node
@@ -700,7 +703,10 @@ def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requ
 
 
 def _apply_aliases(tree: Mapping[str, Any], schema: Record) -> dict[str, Any]:
-    """Rename nested values to their aliases. `by_name` skips models with an ``__init__``, such as settings."""
+    """Rename the fields in a nested value to their aliases.
+
+    pydantic's `by_name` is not enough, because it skips models with their own ``__init__``, such as settings.
+    """
     renamed = {}
     for name, value in tree.items():
         node = schema.fields.get(name)
@@ -732,7 +738,7 @@ _SAFE_CONTEXT: Final = {"gt", "ge", "lt", "le", "multiple_of", "expected", "min_
 
 
 def describe_rejection(error: Exception, schema: Record) -> str:
-    """Describe an invalid state for other users.
+    """Describe a validation error in a message that other users may read.
 
     This omits the messages of custom validators and the keys of maps, because they may quote secrets.
     """
@@ -747,6 +753,7 @@ def describe_rejection(error: Exception, schema: Record) -> str:
 
     lines = []
     for problem in cause.errors():
+        # A message is safe if it is one of pydantic's own, and all of its parameters come from the model.
         is_builtin = problem["type"] in get_args(ErrorType)
         if is_builtin and problem.get("ctx", {}).keys() <= _SAFE_CONTEXT:
             reason = problem["msg"]
@@ -768,7 +775,7 @@ def _declared_path(location: tuple[int | str, ...], node: Node) -> str:
 
 
 def freeze(value: Any) -> Any:
-    """Return a copy of the value in which all dicts, lists and sets are read-only."""
+    """Return a copy of the value in which plain dicts, lists and sets are read-only. Subclasses are left alone."""
     kind = type(value)
     if kind is dict:
         return FrozenDict({name: freeze(entry) for name, entry in value.items()})

@@ -1,4 +1,8 @@
-"""The sources of configuration values. In order of precedence: the store, the environment, a file, and defaults."""
+"""The sources of configuration values. In order of precedence: the store, the environment, a file, and defaults.
+
+Each source is a *layer* of values by path, such as ``db/host``. In a schema, a `Record` is a nested model, whose fields
+are set one by one, or a *map*, which is assigned as a whole.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +97,8 @@ class Layers:
         """
         values, _ = self._merge(texts)
 
-        # A model with its own sources, such as settings, would hide an invalid value that this process overrides.
+        # A model with its own sources, such as settings, would hide an invalid value that this process overrides. Such
+        # a model may offer a variant of itself in which the stored values take precedence.
         unmasked = getattr(self.model, "__coord_stored_first__", None)
         if unmasked is not None:
             check_round_trip(unmasked, self.schema, values, requested)
@@ -128,6 +133,7 @@ def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any], schema: Re
     with_parts = {parent for path in layer for parent in parent_paths(path)}
 
     def replaces_whole(path: str) -> bool:
+        """Only a nested model is merged with the lower layers, unless it is set to None."""
         node = find_field(schema, path)
         return layer[path] is None or not isinstance(node, Record) or node.is_map
 
@@ -197,7 +203,10 @@ def schema_with_defaults(model: Any, defaults: Any) -> Record:
 
 
 def _document_fields(document: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
-    """Like `flatten`, but also split untyped mappings, so that a section of a file is merged with its defaults."""
+    """Return the values of a document by path.
+
+    Unlike `flatten`, this also splits untyped mappings, so that a section of a file is merged with its defaults.
+    """
     values: dict[str, Any] = {}
     for path, value in flatten(document, schema, on_unknown).items():
         node = find_field(schema, path)

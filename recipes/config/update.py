@@ -118,6 +118,7 @@ def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> 
         if text is None or isinstance(json_or_text(text), dict | None):
             _remove_keys(after, path)
 
+        # A value that is stored above the path loses this entry if it is an object, and gives way if it is null.
         for parent in parent_paths(path):
             if parent not in after:
                 continue
@@ -147,7 +148,7 @@ def _remove_keys(texts: dict[str, str], path: str) -> None:
 
 
 def _remove_entry(texts: dict[str, str], parent: str, path: str) -> bool:
-    """Remove a path from the JSON object that is stored at one of its parents. Return False if that is no object."""
+    """Remove `path` from the JSON object that is stored at `parent`. Return whether that value is an object."""
     whole = json_or_text(texts[parent])
     *names, last = path.removeprefix(parent + "/").split("/")
 
@@ -281,7 +282,7 @@ class Update:
             if texts == snapshot.texts and not self._attempts:
                 return AppliedChange(before=snapshot.texts, after=texts, revision=snapshot.last_modified)
 
-            edited = changed_fields(snapshot.recorded_texts, snapshot.texts)
+            edited = changed_fields(snapshot.recorded_texts, snapshot.texts)  # outside coord, since the last entry
             number, response = await self._send(snapshot, texts, edited)
             change = AppliedChange(before=snapshot.texts, after=texts, revision=response.header.revision)
             if response.succeeded:
@@ -305,7 +306,8 @@ class Update:
     async def _send(self, snapshot: Snapshot, texts: Mapping[str, str], edited: Sequence[str]) -> tuple[int, TxnResult]:
         """Send the change, and return the number of its history entry and the response.
 
-        The fields that were `edited` outside coord get an entry of their own before it, if that fits in the request.
+        `edited` are the fields that were changed outside coord since the last entry. They get an entry of their own
+        before this one, if both the request and the history have room for it.
         """
         retrier = self._retrier
         number = self._last_number(snapshot) + 1
@@ -330,7 +332,10 @@ class Update:
         return number, response
 
     def _request(self, snapshot: Snapshot, texts: Mapping[str, str], number: int, edited: Sequence[str]) -> Txn:
-        """Return the transaction that writes the changed fields, and the history entry with this number."""
+        """Return the transaction that writes the changed fields, and the history entry with this number.
+
+        `edited` are the fields that were changed outside coord since the last entry. Their entry has the number before.
+        """
         keys = self._keys
         changed = changed_fields(snapshot.texts, texts)
 

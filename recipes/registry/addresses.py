@@ -25,7 +25,7 @@ class AddressIndex:
         self._keys: dict[tuple[str, str], list[bytes]] = {}  # by service and address
 
     def update(self, stored: Mapping[bytes, Instance | None]) -> dict[bytes, Instance | None]:
-        """Record new values, where None is a deletion. Return them with the other instances that they affect."""
+        """Record new values, where None is a deletion. Return them, and every instance whose `superseded` changed."""
         affected = set()
         for key, instance in stored.items():
             old = self.instances.pop(key, None)

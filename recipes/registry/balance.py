@@ -86,8 +86,8 @@ class Balance:
 
         The first turns are random, so that clients that start together spread out.
         """
-        scheduled, turns = self._schedule
-        if instances is not scheduled:
+        cached_for, turns = self._schedule
+        if instances is not cached_for:
             # A turn is its due time and the index of its instance. A sorted list is a valid heap.
             turns = sorted(
                 (self._rng.random() * _interval(instance), index) for index, instance in enumerate(instances)
@@ -98,7 +98,8 @@ class Balance:
         due, index = turn
         next_turn = (due + _interval(instances[index]), index)
         if heapq.heapreplace(turns, next_turn) is not turn:
-            self._schedule = ((), [])  # a signal handler took this turn, so another instance's has been replaced
+            # A signal handler took this turn, so a different one has been replaced. Discard the damaged schedule.
+            self._schedule = ((), [])
         return instances[index]
 
     def _sticky(self, instances: Sequence[Instance], key: bytes) -> Instance:
@@ -107,8 +108,8 @@ class Balance:
         This is weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005). A key maps
         to the same instance in every process, and a change remaps as few keys as possible.
         """
-        known, instance_keys = self._keys
-        if instances is not known:
+        cached_for, instance_keys = self._keys
+        if instances is not cached_for:
             instance_keys = [instance.key for instance in instances]
             self._keys = (instances, instance_keys)
 
@@ -124,8 +125,8 @@ class Balance:
 
     def _weighted(self, instances: Sequence[Instance]) -> Instance:
         """Choose at random by weight, within the caller's zone if it has any instances."""
-        weighed, local, cumulative = self._weights
-        if instances is not weighed:
+        cached_for, local, cumulative = self._weights
+        if instances is not cached_for:
             # For "weighted", the zone is None and matches no instance, so all of them count.
             local = [instance for instance in instances if instance.zone == self._zone] or instances
             cumulative = list(accumulate(instance.weight for instance in local))
@@ -246,13 +247,17 @@ class Picker:
         *,
         counted: bool,
     ) -> Instance:
-        """Choose an instance. If `counted`, the request counts as active until `done` is called.
+        """Choose among the registered instances in `snapshot`, and the vanished ones that panic mode has `retained`.
+
+        `key` is the routing key for "sticky". If `counted`, the request counts as active until `done` is called.
 
         Raises:
             NoInstances: If no instance is available.
             UsageError: If the strategy requires a key and none is given.
         """
-        snapshot._copy()  # first: this takes the mirror's lock, whose holder may be waiting for ours in a finalizer
+        # Build the snapshot's cached contents before taking our lock. That takes the mirror's lock, whose holder may be
+        # waiting for ours in a finalizer.
+        snapshot._copy()
 
         with self._lock:
             candidates = self._current_candidates(snapshot, retained, now)

@@ -80,7 +80,8 @@ def async_served_address(given: str | None = None) -> str | None:
 def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) -> str:
     """Replace a wildcard in the result of `served_address`, and warn if other hosts cannot reach the result.
 
-    This may resolve the names in `endpoints`, which are the addresses of the registry.
+    `given` is the argument that `served_address` had. This may resolve the names in `endpoints`, which are the
+    addresses of the registry.
     """
     given = _advertised(given)
     if "//" in given:
@@ -181,7 +182,10 @@ def _own_address(wildcard: str, servers: Sequence[str]) -> str:
 
 
 def id_of_address(address: str, layout: Layout) -> str:
-    """Return an ID for the instance at this address. Hosts can share an address, such as 127.0.0.1."""
+    """Return an ID for the instance at this address.
+
+    It depends on the hostname too, because hosts can share an address, such as 127.0.0.1.
+    """
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
     if layout in FOREIGN_LAYOUTS and not re.fullmatch(FOREIGN_LAYOUTS[layout].id, name):
         digest = hashlib.sha256(name.encode()).digest()

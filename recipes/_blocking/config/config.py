@@ -265,7 +265,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         # No source sets it, so it exists only if the model declares it as a value.
         is_nested_model = isinstance(node, Record) and not node.is_map
-        is_undeclared = node is UNTYPED or node.like is not None
+        is_undeclared = node is UNTYPED or node.like is not None  # `like` is a type that a default implies
         if is_nested_model or is_undeclared:
             raise UsageError(f"{self._label}: no field {field!r}")
         return MODEL_ORIGIN
@@ -310,9 +310,9 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         """
         run_blocking(super()._begin(follower, deadline))
 
-        # If the store is empty but the cache file has values, the store has lost them.
-        state = follower.snapshot
+        # If the store is empty but the cache file has values, the store has lost them, and they become the kept ones.
         # `stored_revision` is 0 if the store could not be read.
+        state = follower.snapshot
         store_is_empty = state.stored_revision and not state.kept and not self._keys.field_texts(state.items.values())
         if store_is_empty and self._file is not None:
             self._file.load(follower.keep_saved)
@@ -321,7 +321,8 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         if error is not None and not self._restore(follower):
             raise error
 
-        if self._following is None:  # a forked child continues where its parent's callback was
+        # `on_change` starts from this state, except in a forked child, which continues where its parent's callback was.
+        if self._following is None:
             self._delivered = follower.snapshot
 
     def _consume(self, following: FollowTask[ConfigMirror[T]], changed: Mailbox, backend: Backend) -> None:
@@ -338,7 +339,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         try:
             while following.active:
-                if pending.change is None:
+                if pending.change is None:  # `on_change` has handled everything up to this state
                     self._delivered = state
 
                 before = state
@@ -518,6 +519,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         backend = self._client._backend
         update = Update(self._keys, new_metadata(self._author, backend.user), self._keep, Retrier(backend, deadline))
 
+        # `_following` is None unless the configuration is open.
         if self._following is not None and not self._followed().follower.has_read:
             # After a data loss, a write before the next read would make the store look like a restored backup.
             self._wait_until_shown(0, deadline)  # any revision will do
@@ -550,7 +552,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return apply_texts(kept, {path: None}) != kept  # deleting the field would change them
 
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
-        """Return an applied change as this process sees it."""
+        """Return an applied change as this process sees it: with the values that it has kept after a data loss."""
         before = self._over_kept(applied.before)
         after = self._over_kept(applied.after)
         try:
@@ -558,26 +560,29 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         except ConfigInvalid:
             old = None  # the change has replaced an invalid state
 
+        # After a data loss, a field can be written without changing: its kept value is stored again.
         fields = changed_fields(before, after)
         written = text_differences(applied.before, applied.after)
         try:
             new = self._layers.build(after).value
-        except ConfigInvalid as error:  # the kept values have changed since the write was validated
+        except ConfigInvalid as error:
+            # The kept values have changed since the write was validated. An invalid state is never applied, so the
+            # old value is also the new one.
             return ConfigChange(old, old, fields, revision=applied.revision, error=error, differences=written)
         return ConfigChange(old, new, fields, revision=applied.revision, differences=written)
 
     def _update_transform(self, changes: Changes) -> Transform:
-        """Build the transform for the argument of `update`."""
+        """Turn the argument of `update` into a function from a snapshot of the store to the new raw values."""
         if callable(changes):
             check_inline(changes, ["current"])
             return functools.partial(self._computed, changes)
 
         values = requested_values(changes, None, self._schema)
-        shown = None if self._following is None else self._state()
+        shown = None if self._following is None else self._state()  # the state behind `current`, if there is one
 
         def transform(snapshot: Snapshot) -> Texts:
             # The caller may have based its values on `current`, so refuse if the store has moved on since.
-            if shown is not None and shown.stored_revision:
+            if shown is not None and shown.stored_revision:  # 0 until the store has been read
                 shown_texts = self._keys.field_texts(shown.items.values())
                 if conflicts := changed_fields(shown_texts, snapshot.texts):
                     text = f"{self._label} was changed by another client: {', '.join(conflicts)}"
@@ -599,7 +604,9 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return self._validated(texts, values)
 
     def _validated(self, texts: Texts, requested: Mapping[str, Any] | None = None) -> Texts:
-        """Return the raw values if they are valid together with the kept ones. See `Layers.check` for `requested`.
+        """Return the raw values if they are valid together with the kept ones.
+
+        `requested` holds the values that the caller has assigned, by path. `DEFAULT` among them removes a field.
 
         Raises:
             ConfigInvalid: If the values do not match the model.

@@ -170,7 +170,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
                 now = backend.now()
                 try:
                     chosen = self._picker.pick(mirror.snapshot, mirror.retained, _as_bytes(key), now, counted=counted)
-                    return replace(chosen, _report=self.failed)
+                    return replace(chosen, _report=self.failed)  # `Instance.failed` calls it
                 except NoInstances:
                     if not changed.wait(self._left(until)):
                         raise

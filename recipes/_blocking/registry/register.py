@@ -153,10 +153,13 @@ class Registration(Ephemeral[Instance]):
                 self._check_task.stop(timeout=0)
 
     def _inherit_health(self, backend: Backend) -> None:
-        """Before opening, start as healthy if another worker has stored that, so that the first check causes no gap."""
+        """Start as healthy if another worker has stored the instance as UP. Call this before opening.
+
+        Otherwise a worker that takes over would leave the instance unhealthy until its first check has passed.
+        """
         if self._checker is None:
             return
-        self._warning.detach()  # the worker may be stopped during the read
+        self._warning.detach()  # no "never opened" warning if the worker is stopped during the read
 
         own = self._value
         item = (run_blocking(Retrier(backend, deadline=None).read(Get(own.key)))).first

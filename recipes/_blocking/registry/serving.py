@@ -101,9 +101,9 @@ class Serving(Checked):
     ) -> None:
         check_advertised(address)
 
-        # The registration is created in the background, where an invalid option would only be logged.
+        # Validate the options now. The real registration is created in the background, where an error is only logged.
         trial = Registration(client, service, "127.0.0.1:1", **options)
-        trial._warning.detach()
+        trial._warning.detach()  # it is never opened, on purpose
 
         self._client = client
         self._service = service
@@ -129,7 +129,7 @@ class Serving(Checked):
 
     @property
     def _starting(self) -> bool:
-        """See `coord._core.servings.Serving`."""
+        """Whether the server listens, and this worker may still have to register it. Readiness probes use this."""
         if self._started or self._refused:
             return False
 
@@ -141,7 +141,7 @@ class Serving(Checked):
 
     @property
     def _refused(self) -> bool:
-        """See `coord._core.servings.Serving`."""
+        """Whether coord's server has refused the registration. Readiness probes use this."""
         if self._task is not None and isinstance(self._task.error, RequestRefused):
             return True
 
@@ -225,7 +225,7 @@ class Serving(Checked):
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not lock.take() or self._master.listening
             while not lock.take():
-                self._started = True
+                self._started = True  # another worker registers the server, so probes need not wait for this one
                 run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
             served_address(self._address)  # raises if the previous worker left because of a second port
 
@@ -233,7 +233,8 @@ class Serving(Checked):
             options["timeout"] = None  # no caller waits, and a timeout during an outage would end the task
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True  # the key must outlive this worker until another has taken over
-            # Servers behind one advertised address share the default ID, and that is no mistake.
+            # A shared ID is logged as a mistake only if the label has it. Leave out the default ID, which servers
+            # behind one advertised address may share.
             registration._label = registration._label._replace(id=self._options.get("id"))
             if takes_over:
                 registration._inherit_health(backend)
@@ -258,7 +259,7 @@ class Serving(Checked):
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
     def _hand_over(self, lock: AddressLock, declared: Declared | None) -> None:
-        """Let another worker replace the registration without a gap."""
+        """Let another worker replace the registration without a gap. `declared` is the key that this worker keeps."""
         if declared is None:
             return  # an unhealthy instance is not stored in some layouts
 
@@ -269,6 +270,8 @@ class Serving(Checked):
             if self._master.listening:
                 deadline = backend.now() + HANDOVER_SECONDS
                 own = (run_blocking(backend.range(Get(declared.key), deadline=deadline))).first
+
+                # `settled` returns this worker's lease.
                 if own is not None and own.lease != run_blocking(declared.settled(deadline=deadline)):
                     return  # replaced by a worker that was reloaded with other endpoints, and so has its own lock
 
@@ -286,7 +289,7 @@ class Serving(Checked):
 
     def _leave_behind(self, backend: Backend, own: KeyValue) -> None:
         """Move the registration to a lease that outlives this process, unless another worker has replaced it."""
-        ttl = ttl_seconds(self._options.get("ttl", 10))
+        ttl = ttl_seconds(self._options.get("ttl", 10))  # the default of `register`
         lease = run_blocking(backend.grant(ttl, deadline=backend.now() + HANDOVER_SECONDS))
 
         not_replaced = Compare(own.key, Attribute.LEASE, Relation.EQUAL, own.lease)

@@ -11,6 +11,9 @@ thus known to come first. The cost does not depend on the length of the queue.
 One transaction, `QueueHead.take_txn`, claims one of these jobs. It fails if that job is gone, or if an earlier job has
 appeared since the page was read, either because it was requeued or because it has a higher priority. A page therefore
 serves many takes.
+
+Whoever requeues a job writes the key `returned`, so that claims can compare its revision. The *gate* is a key that says
+whether jobs may be taken. A queue may start with it closed until a number of jobs, or a named task, has been enqueued.
 """
 
 from __future__ import annotations
@@ -198,7 +201,7 @@ class QueueHead:
         If it fails, it reads the claim and counts the job's key in ``ready/``. It is therefore safe to retry.
         """
         keys = self.keys
-        entry = job.taken
+        entry = job.taken  # with this attempt counted
         ready = keys.ready_key(entry)
 
         still_ready = Compare(ready, Attribute.CREATE, Relation.EQUAL, job.create_revision)
@@ -225,7 +228,7 @@ class QueueHead:
     def undo_txn(self, claim: bytes, job: ReadyJob) -> Txn:
         """Return the transaction that reverts `take_txn`, whether that has been applied or is still in flight.
 
-        In the second case, writing `returned` makes it fail when it arrives.
+        In the second case, writing `returned` makes the take fail when it arrives.
         """
         keys = self.keys
         entry = job.entry
@@ -259,7 +262,7 @@ def _first_jobs(keys: QueueKeys, ready: RangeResult) -> tuple[ReadyJob, ...]:
 
     # A job beyond the page may precede any job whose order exceeds the revision in the last slot.
     if ready.more and jobs:
-        last = jobs[-1].entry
+        last = jobs[-1].entry  # `jobs` is in the order of the slots
         first_uncertain = bisect_left(ordered, (last.priority, last.slot_revision + 1), key=_sort_key)
         del ordered[first_uncertain:]
     return tuple(ordered)

@@ -56,7 +56,7 @@ class Claim:
     def outcome(self, error: BaseException | None) -> Settlement:
         """Decide what happens to a job whose handler or block has returned, or raised `error`."""
         if error is None:
-            if not self.rejected:
+            if not self.rejected:  # the application has not called ``nack()``
                 return self.ack()
             error = UsageError("job.nack() failed or was not awaited; in a thread, raise an exception instead")
 
@@ -73,7 +73,10 @@ class Claim:
         return self._settlement(self.requeuer.keys.delete_job(self.entry, self.content), deletes=True)
 
     def nack(self, cause: BaseException | str, delay: float | None) -> Settlement:
-        """Return the settlement that records a failure. See `Requeuer.fail_ops`."""
+        """Return the settlement that records a failure, and requeues the job after `delay` seconds.
+
+        The job is dead instead if `delay` is None or this was its last attempt.
+        """
         error = cause if isinstance(cause, BaseException) else None
         failure = new_failure(self.entry.attempts, cause)
         ops = self.requeuer.nack_ops(self.entry, failure, delay)
@@ -93,7 +96,10 @@ class Claim:
         return self._settlement(self.requeuer.return_ops(entry))._replace(error=error)
 
     def _settlement(self, ops: tuple[Op, ...], *, deletes: bool = False, kills: bool = False) -> Settlement:
-        """Return the settlement that ends the claim and applies `ops`, provided that the claim still exists."""
+        """Return the settlement that ends the claim and applies `ops`, provided that the claim still exists.
+
+        `deletes` says that `ops` delete the job, and `kills` that they mark it as dead whatever attempts it has left.
+        """
         keys = self.requeuer.keys
         then = (Delete(self.hold.ticket.key), Delete(keys.taken_key(self.entry.job)), *ops)
 
@@ -134,7 +140,10 @@ class Settlement(NamedTuple):
         """Return whether this request, or an earlier one whose response was lost, has settled the job."""
         if result.succeeded:
             return True
-        if self.deletes not in self.claim.unconfirmed:  # no such request has lost its response
+
+        # `unconfirmed` holds the `deletes` flag of each request that has lost its response. Only one of the same kind
+        # can have had the intended effect.
+        if self.deletes not in self.claim.unconfirmed:
             return False
 
         # The claim is gone after a lost response.
@@ -162,7 +171,7 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
             result, _ = await retrier.resolve(request)
             return result
         finally:
-            if retrier.in_doubt:
+            if retrier.in_doubt:  # a response was lost; `was_applied` needs to know of which kind of request
                 for settlement in batch:
                     settlement.claim.unconfirmed.add(settlement.deletes)
 
@@ -187,5 +196,5 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
 
     settled = [settlement.was_applied(result) for settlement, result in zip(batch, results, strict=True)]
     for ticket in compress(tickets, settled):
-        backend.spent(ticket, sent=sent)
+        backend.spent(ticket, sent=sent)  # its key is gone, so the client need not delete it
     return settled
