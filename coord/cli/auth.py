@@ -240,6 +240,7 @@ def delete_role(options: Options, role_name: str) -> None:
 
 
 def _names(options: Options, kind: str, names: Sequence[str]) -> None:
+    """Print the names of users or roles. `kind` is "user" or "role"."""
     if options.json:
         output.as_json({f"{kind}s": names})
     else:

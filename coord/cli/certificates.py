@@ -87,7 +87,7 @@ def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) ->
 
 
 def renew(ca: Path, owner: Path) -> datetime:
-    """Sign a certificate again, and return its new expiry time."""
+    """Sign the owner's certificate again, with the same key and extensions, and return its new expiry time."""
     old = _read_certificate(owner)
     issuer = _read_certificate(ca)
     try:

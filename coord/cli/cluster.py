@@ -101,7 +101,7 @@ def add_user(options: Options, folder: Path, name: str, prefix: str, yes: bool) 
     cluster = ClusterFolder.open(folder)
     cluster.check_user(name)
 
-    applications = cluster.applications()
+    applications = cluster.applications()  # the prefix of each user other than root
     for other, other_prefix in applications.items():
         overlaps = prefix.startswith(other_prefix) or other_prefix.startswith(prefix)
         if other != name and overlaps:

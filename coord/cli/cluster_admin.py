@@ -69,7 +69,7 @@ def check_voters(client: coord.Client, names: Sequence[str]) -> None:
 
 
 def add_user(client: coord.Client, name: str, prefix: str) -> None:
-    """Create a user with access to one prefix, and enable authentication."""
+    """Create a user with access to one prefix, and root if it is missing. Then enable authentication."""
     auth = client.auth
     users = auth.users()
     roles = auth.roles()

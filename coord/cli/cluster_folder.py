@@ -197,7 +197,10 @@ class ClusterFolder:
         certificates.issue(self._users_ca, self.path / name / "tls", name)
 
     def add_member(self, member: Member, directories: Directories) -> Inheritance:
-        """Write a member's subfolder, unless it exists, and list the member in all files."""
+        """Write a member's subfolder, unless it exists, and list the member in all files.
+
+        Return what the member has taken over from the others, which is nothing if its subfolder existed.
+        """
         members = self.members()
         if not members:
             raise UsageError(f"{self.path} has no folder of a member to join")
@@ -246,7 +249,8 @@ class ClusterFolder:
 
     def _names_with(self, file: str) -> list[str]:
         """Return the names of the subfolders that contain a file."""
-        # Not glob(), which skips a folder that was given to the server's user, so that it would not be renewed.
+        # Not glob(), which silently skips an unreadable folder, such as one that was given to the server's user. Its
+        # certificate would then not be renewed.
         subfolders = (entry for entry in self.path.iterdir() if entry.is_dir())
         return sorted(subfolder.name for subfolder in subfolders if subfolder / file in subfolder.iterdir())
 
@@ -283,11 +287,11 @@ class ClusterFolder:
             raise UsageError(f"{file} must be JSON with endpoints and a namespace") from error
 
     def _update_servers(self, names: Sequence[str]) -> None:
-        """Give these members the same list, so that they can found a cluster after a restore on any of them."""
+        """Give these members the same initial-cluster, so that they can found a cluster after a restore on any one."""
         servers = {name: self._read_server(name) for name in names}
-        listed = ",".join(f"{name}={settings['initial-advertise-peer-urls']}" for name, settings in servers.items())
+        peer_list = ",".join(f"{name}={settings['initial-advertise-peer-urls']}" for name, settings in servers.items())
         for name, settings in servers.items():
-            self._write_server(name, _upgraded(settings) | {"initial-cluster": listed})
+            self._write_server(name, _upgraded(settings) | {"initial-cluster": peer_list})
 
     def _check_name(self, name: str, taken_by: Sequence[str]) -> None:
         """Raise `UsageError` if a name is invalid or reserved, or its subfolder has one of the files `taken_by`."""
@@ -324,6 +328,7 @@ class ClusterFolder:
 
         new = MemberFiles(self.path / member.name, _server_settings(member, [*others, member], directories))
         existing = [MemberFiles(self.path / other.name, _upgraded(self._read_server(other.name))) for other in others]
+        # This also changes `new.settings`, in place.
         inheritance = inherit(new, existing, shares_host=any(map(member.shares_host, others)))
 
         for name, content in inheritance.files.items():
@@ -371,7 +376,7 @@ def _upgraded(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def _server_settings(member: Member, members: Sequence[Member], parents: Directories) -> dict[str, Any]:
-    """Return the content of a new member's server.yaml."""
+    """Return the content of a new member's server.yaml. `members` is the whole cluster, including this member."""
     # Members on the same host need separate directories.
     if any(member.shares_host(other) for other in members if other != member):
         directories = Directories(parents.config / member.name, parents.data / f"data-{member.name}")
@@ -387,7 +392,7 @@ def _server_settings(member: Member, members: Sequence[Member], parents: Directo
     metrics_port = member.peer_url.port + 1
     metrics = [Url("http", listen.host, metrics_port)]
     if url.host_is_ip and not url.is_local:
-        metrics.append(Url("http", "127.0.0.1", metrics_port))  # for the health check of the image
+        metrics.append(Url("http", "127.0.0.1", metrics_port))  # for the health check of the container image
 
     tls = {
         "cert-file": str(directories.config / "tls.crt"),

@@ -330,6 +330,7 @@ def _shown(text: str) -> str:
 
 
 def _pair(word: str) -> tuple[str, str]:
+    """Parse FIELD=VALUE. No segment of the field's path may be empty."""
     name, equals, value = word.partition("=")
     if not equals or not all(name.split("/")):
         raise click.UsageError(f"{word!r} is not FIELD=VALUE")

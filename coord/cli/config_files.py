@@ -46,7 +46,7 @@ def _tree(texts: Mapping[str, str], file_format: FileFormat) -> dict[str, Any]:
         if re.search("[\ud800-\udfff]", text):  # surrogates stand for bytes that are not UTF-8
             raise ConfigInvalid(f"{path} is not UTF-8 text and cannot be exported")
 
-        # A path cannot be nested under a field that has its own value.
+        # A path cannot be nested under a field that has its own value, so it stays one name with slashes.
         if any(parent in texts for parent in parent_paths(path)):
             segments = [path]
         else:
@@ -63,7 +63,9 @@ def _tree(texts: Mapping[str, str], file_format: FileFormat) -> dict[str, Any]:
 def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str = "") -> dict[str, str]:
     """Return the values to store for a document.
 
-    A mapping becomes one JSON object if it is already stored as one, or if its keys cannot be part of a path.
+    A mapping becomes one JSON object if it is empty, is already stored as one, or has a key that cannot be part of a
+    path. Otherwise its entries become separate fields. `stored` has the current values, and `prefix` is the path of a
+    nested document.
 
     Raises:
         ConfigInvalid: If a name or a value cannot be stored.
@@ -115,7 +117,8 @@ def _text(value: object) -> str:
 def _is_section(value: object) -> bool:
     """Return whether a value is a mapping whose entries get keys of their own.
 
-    A name that is not a str does not prevent that, so that `texts_of` rejects it instead of JSON converting it.
+    A mapping with a key that is not a str may count too. `texts_of` then rejects that key, which JSON would silently
+    convert to a string.
     """
     if not isinstance(value, dict) or not value:
         return False

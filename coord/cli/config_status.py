@@ -71,7 +71,7 @@ def is_new(config: coord.Config) -> bool:
 
 
 def _unknown_fields(config: coord.Config, paths: Collection[str], reports: Reports) -> list[str]:
-    """Return the paths that are not fields in the schemas of these processes; none if those may not be read."""
+    """Return the paths that are not fields in these processes' schemas; none if the user may not read the schemas."""
     try:
         published = run_blocking(read_schemas(config._retrier(DEFAULT), config._keys.prefix, reports.values()))
     except PermissionDenied:
@@ -134,6 +134,8 @@ def wait_until_applied(
     config: coord.Config, paths: Collection[str], revision: int, before: Reports, timeout: float
 ) -> bool:
     """Wait for the processes to apply a change, and print the outcome.
+
+    `paths` are the fields that were written at `revision`.
 
     The processes are those in `before`, which was read just before the change, and those that are listed now. Return
     True if there is at least one, all of them have applied the change, and no other has rejected it.

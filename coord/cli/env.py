@@ -28,9 +28,10 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
     With the prefix /app/, the key /app/db/url becomes the variable DB_URL. It replaces an inherited variable of the
     same name.
 
-    The command replaces the coord process: it receives all signals, and its exit status is returned. With --restart,
-    coord keeps running and forwards signals like coord lock. When a key changes, it stops the command with SIGTERM and
-    restarts it. If the server loses its data, the command keeps its variables.
+    The command replaces the coord process: it receives all signals, and its exit status is returned. On Windows, coord
+    waits for the command instead. With --restart, coord keeps running and forwards signals like coord lock. When a key
+    changes, it stops the command with SIGTERM and restarts it. If the server loses its data, the command keeps its
+    variables.
     """
     with options.connect() as client, RawConfig(client, prefix) as config:
         if restart:
@@ -45,7 +46,7 @@ def _variables(config: RawConfig) -> dict[str, str]:
     return {
         re.sub("[^A-Za-z0-9]", "_", path).upper(): text
         for path, text in config.current.items()
-        if "\0" not in text  # the kernel rejects it
+        if "\0" not in text  # an environment variable cannot contain a zero byte
     }
 
 

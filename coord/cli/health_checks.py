@@ -27,7 +27,7 @@ def health_check(http: str | None, tcp: str | None, command: str | None, timeout
             # The port is optional. Reading it raises ValueError if it is malformed.
             if url.scheme in ("http", "https") and url.hostname and url.port != 0:
                 return partial(_check_http, url, timeout)
-        # The value is not quoted, because it may contain a password.
+        # The message omits the URL, because it may contain a password.
         raise click.BadParameter("it is not an http:// or https:// URL", param_hint="--check-http")
 
     if tcp is not None:

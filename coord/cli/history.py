@@ -87,7 +87,7 @@ def history(
 
 
 def _replay(client: Client, name: str | None, back_to: float | None, *, everything: bool) -> EventHistory:
-    """Read the history, and show the progress on a terminal."""
+    """Read the history, and show the progress on a terminal. `back_to` is a Unix time that it should reach."""
     if everything and not _is_bundled(client):
         output.problem("Warning: etcd delays all writes while it replays old revisions.")
 
@@ -95,7 +95,7 @@ def _replay(client: Client, name: str | None, back_to: float | None, *, everythi
         max_revisions = None if everything else coord.DEFAULT
         return client.history(name, max_revisions=max_revisions, back_to=back_to, on_progress=_show_progress)
     finally:
-        _overwrite_line("")
+        _overwrite_line("")  # erases the progress
 
 
 def _is_bundled(client: Client) -> bool:
@@ -116,7 +116,7 @@ def _overwrite_line(text: str) -> None:
 
 
 def _print_coverage(history: EventHistory, selected: EventHistory) -> None:
-    """Say where the history begins, and what it may lack."""
+    """Say where the history begins, and what it may lack. `selected` is its part within --since and --until."""
     start = history.describe_start()
     if history.begins == "limit":
         start += " --all goes further back."
@@ -134,7 +134,8 @@ def _count_undated(history: EventHistory) -> int:
 
 def _print_history(options: Options, history: EventHistory, text: str) -> None:
     """Print the events that mention `text`."""
-    # Find the tenures before filtering, which may drop the event that began one.
+    # A tenure is the time for which one holder had a lock. Find them before filtering, which may drop the event that
+    # began one.
     endings = {tenure.ended: tenure for tenure in history.tenures() if tenure.ended and tenure.ended.action != "gap"}
 
     selected = history.select(text=text)

@@ -136,6 +136,6 @@ def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
         return code
 
     # The command was stopped, so this is a failure even if the lock has survived so far.
-    if guard.cause:
+    if guard.cause:  # not empty once the lock has been lost
         raise guard._loss()
     raise LockLost("the command was stopped before the lock was lost")

@@ -41,6 +41,7 @@ def locks(options: Options, prefix: str) -> None:
 
 
 def _row(lock: LockState, contender: Contender, process: ProcessInfo | None) -> dict[str, Any]:
+    """Return the table row of a holder or waiter. `process` is the one that owns its lease, if that is known."""
     # A contender that stores its own value does not name its process, but its lease may.
     owner = str(contender.owner) or f"lease {contender.lease:x}"
     if process and not contender.owner.host:

@@ -112,7 +112,7 @@ _GLOBAL_WITH_VALUE = {
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the `coord` command."""
     words = list(sys.argv[1:] if argv is None else argv)
-    if words[:1] == ["server"]:  # its flags have the names of global options
+    if words[:1] == ["server"]:  # skip the global options, because its own flags have the same names
         from coord.cli.server import run, server
 
         run(server, words[1:])  # exits

@@ -87,7 +87,7 @@ def _promote(client: Client, member_id: int) -> None:
         except RequestRefused as refused:
             if refused.text != LEARNER_NOT_READY.text:
                 raise
-            Mailbox().wait(_RETRY_SECONDS)  # nothing is posted, so this replaces the banned `time.sleep`
+            Mailbox().wait(_RETRY_SECONDS)  # sleeps, since nothing is posted
         else:
             return
 
@@ -159,6 +159,7 @@ def _id(text: str) -> int:
 
 
 def _row(member: ClusterMember, leader: int) -> tuple[str, ...]:
+    """Return the table row of a member. `leader` is the leader's ID."""
     if member.learner:
         role = "learner"
     elif member.id == leader:

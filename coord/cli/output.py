@@ -96,7 +96,10 @@ def progress(items: Iterable[T], label: str, total: int) -> Iterable[T]:
 
 
 def records(as_document: bool, name: str, rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> None:
-    """Print rows as JSON under `name`, or as a table in which floats are Unix times and long strings are truncated."""
+    """Print rows as JSON under `name` if `as_document` is true, and otherwise their `columns` as a table.
+
+    In the table, floats are Unix times, and long strings are truncated.
+    """
     if as_document:
         as_json({name: rows})
     else:

@@ -136,7 +136,7 @@ class Store:
         """
         view = self._follow("", lambda: self._client.discover(""))  # "" selects all services
         available = defaultdict(list)
-        for instance in sorted(view.instances, key=lambda instance: instance.key):  # unlike their age, keys are stable
+        for instance in sorted(view.instances, key=lambda instance: instance.key):  # for a stable order
             if instance.available:
                 available[instance.service].append(instance)
 
@@ -171,7 +171,10 @@ class Store:
         return config.current
 
     def _follow(self, name: str, make: Callable[[], Any]) -> Any:
-        """Return the view with this name. It is opened on first use and closed with the client."""
+        """Return the live view of the services (name "") or of a configuration (its prefix).
+
+        On first use, `make` creates it and a thread starts reporting its changes. It is closed with the client.
+        """
         view = self._views.get(name)
         if view is None:
             view = make().__enter__()

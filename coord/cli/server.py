@@ -39,9 +39,9 @@ def grpc_proxy(context: click.Context) -> None:
 
 
 def _run_proxy(command: Command, context: click.Context) -> None:
-    """Run a proxy with its flags, including those that `reorder` treated as global options.
+    """Run a proxy with its flags, including those that `coord.cli.main.reorder` treated as global options.
 
-    Environment variables are ignored, because COORD_ENDPOINTS often names the proxy itself.
+    Options from the environment are not passed on, because COORD_ENDPOINTS often names the proxy itself.
     """
     root = context.find_root()
     moved = [

@@ -112,7 +112,7 @@ def services(options: Options, service: str, follow: bool) -> None:
 
 
 def _owners(client: Client, service: str) -> dict[bytes, str]:
-    """Describe the process behind each instance, by key, as far as the process keys name it."""
+    """Return the process that owns each instance's lease, by instance key. Unknown processes are left out."""
     by_lease = client.processes()
     items = client.range(service_prefix(service), prefix=True).items  # a keys-only read has no leases since etcd 3.7
     return {item.key: str(by_lease[item.lease]) for item in items if item.lease in by_lease}

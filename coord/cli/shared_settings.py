@@ -119,7 +119,8 @@ def inherit(new: MemberFiles, others: Sequence[MemberFiles], *, shares_host: boo
             _assign(new.settings, key, shared_value)
             result.copied.append(f"{label} (unset)" if shared_value is None else label)
 
-        # The setting stays even without its file: a member must not start without the others' revocation list.
+        # Collect the files that the setting names. It stays even if one cannot be copied, because a member must not
+        # start without the others' revocation list.
         for path in _paths(name, shared_value):
             if not _collect_file(path, new, others, result.files):
                 result.without_file.append(label)
@@ -148,7 +149,7 @@ def _paths(name: str, value: Any) -> list[str]:
     """Return the paths of the files that the server reads because of a setting."""
     if not value or not isinstance(value, str):
         return []
-    if name == "auth-token":
+    if name == "auth-token":  # such as "jwt,pub-key=PATH,priv-key=PATH"
         return _TOKEN_KEY.findall(value)
     if name.endswith("-file"):
         return [value]

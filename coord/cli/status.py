@@ -49,7 +49,7 @@ def status(options: Options, cluster: bool) -> None:
 
 
 def _check(responses: Sequence[ServerStatus | CoordError]) -> bool:
-    """Print the problems that concern the whole cluster, and return whether all endpoints are healthy."""
+    """Print the problems of the whole cluster. Return whether all endpoints are healthy and in the same cluster."""
     # Leave out members with a full disk. They may be out of service, and then know no leader although there is one.
     statuses = [response for response in responses if isinstance(response, ServerStatus) and not response.disk_full]
     if statuses and not any(status.leader for status in statuses):

@@ -62,7 +62,7 @@ def ui(
     if options.endpoints:
         endpoints, tls = options.credentials.secure(options.endpoints)
     else:
-        check_allowed()  # otherwise only the first page would report it
+        check_allowed()  # fail now if the local server may not be used, not at the first page
         endpoints = None
         tls = None
 
@@ -101,7 +101,7 @@ def ui(
         mode = "changes allowed" if settings["write"] else "read-only"
         print(f"coord console ({mode}): {server.url}", flush=True)
         if browser and token_file is None:
-            # The URL contains the token.
+            # The URL contains the token, so the browser gets it through a file that only this user can read.
             private_directory = stack.enter_context(tempfile.TemporaryDirectory())
             _open_browser(server.url, Path(private_directory))
         server.run()

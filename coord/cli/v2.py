@@ -83,7 +83,7 @@ class _Copier:
     def __init__(self, client: Client, *, overwrite: bool) -> None:
         self._client = client
         self._overwrite = overwrite
-        self._leases = {0: 0}  # by expiration; a key that never expires has no lease
+        self._leases = {0: 0}  # expiration -> lease ID; a key that never expires has no lease
 
     def copy(self, key: str, value: str, expiration: int) -> str:
         """Write one key, and return "copied", "existed" or "expired". `expiration` is in Unix nanoseconds, or 0."""

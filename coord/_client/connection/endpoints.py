@@ -102,7 +102,7 @@ class Endpoints:
                 self.current = None
 
     def candidate(self, now: float, avoid: Collection[Endpoint]) -> Endpoint | None:
-        """Return an endpoint that might replace a silent one, or None if there is none or the last try was recent."""
+        """Return an endpoint that might replace a silent one, or None if none is due or the last search was recent."""
         with self._lock:
             usable = [
                 endpoint

@@ -78,11 +78,12 @@ class HealthMonitor:
         return self._outage.get()
 
     def failed(self, error: CoordError, now: float, servers: str) -> None:
-        """Report a request that got no response. An outage of `SUSPENDED_SECONDS` is logged once.
+        """Report a request that got no response, or that its member could not serve.
 
-        It then also makes a healthy client SUSPENDED. `servers` names the endpoints in the log message.
+        Once the outage has lasted `SUSPENDED_SECONDS`, it is logged, and a healthy client becomes SUSPENDED. This
+        happens once per outage. `servers` names the endpoints in the log message.
         """
-        outage = self._outage.fill(Outage(first=now, last=now, reason=error))
+        outage = self._outage.fill(Outage(first=now, last=now, reason=error))  # or the one in progress
         outage.last = now
         if not isinstance(error, TRANSIENT):
             # For example "cannot create the directory", which is more informative than "connection refused".
@@ -121,7 +122,7 @@ class HealthMonitor:
             self._become(ConnectionState.RECONNECTED)
 
     def part_failed(self, name: str, error: CoordError) -> None:
-        """Report that the keeper or the watch stream has died. The client stays LOST, even if the servers respond."""
+        """Report that the lease keeper or the watch stream has died. The client stays LOST, even if servers respond."""
         self.fatal_failures[name] = BackgroundFailure(name=name, error=error, fatal=True)
         self._final = Health(ConnectionState.LOST, time.time(), error)
         self._listeners.notify()

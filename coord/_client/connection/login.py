@@ -53,7 +53,7 @@ class Login:
 
         Raises:
             AuthenticationFailed: If the password cannot be read.
-            Unavailable: If the reason is a lack of file descriptors.
+            Unavailable: If the reason is a lack of file descriptors or threads.
             UsageError: If the function raises it.
         """
         try:
@@ -96,7 +96,8 @@ class Login:
         if expires is not None and expires > wall:
             self._expires = now + (expires - wall) * (1 - TOKEN_RENEWAL_SHARE)
         else:
-            # If the server's clock is behind, its tokens look expired. Rely on the server to reject them instead.
+            # The token has no expiry, or looks expired because the server's clock is behind. Rely on the server to
+            # reject it.
             self._expires = float("inf")
 
     def not_enabled(self) -> None:

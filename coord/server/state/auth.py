@@ -157,8 +157,9 @@ class AuthStore:
         Raises:
             Refused: See `check_keys`.
         """
+        # Nested empty transactions have no keys to check, so an anonymous caller could otherwise write them to the log.
         if not caller.user and (request.success or request.failure):
-            raise Refused(statuses.USER_EMPTY)  # even without keys, or nested empty transactions could enter the log
+            raise Refused(statuses.USER_EMPTY)
 
         leases: set[int] = set()
         self._check_operations(caller, request, leases)
@@ -303,6 +304,7 @@ class AuthStore:
         self.logins.add(request.token, request.user)
 
     def _enable(self, request: pb.AuthEnableRequest) -> None:
+        """Enable authentication, which requires the user ``root`` with the role ``root``."""
         if self.enabled:
             return
         if ROOT not in self._users:

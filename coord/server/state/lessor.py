@@ -6,6 +6,8 @@ to the log.
 
 The caller passes the current time as `now` and revokes expired leases through the log.
 
+The numbers that the generators yield are units of work; see `coord.server.runtime.steps`.
+
 Source: etcd server/lease/lessor.go.
 """
 
@@ -44,7 +46,8 @@ _REMAINING_TTL_TAG: Final = 0x18
 class Lessor:
     """Manages all leases in the store.
 
-    Times within this class exclude process pauses; see `lengthen_all`.
+    Stored times exclude process pauses, so that a pause extends every lease. This is why `_paused_seconds` is
+    subtracted from the caller's `now`.
 
     Attributes:
         min_ttl: The minimum TTL that this member proposes, regardless of what the client requests. It is a local
@@ -86,7 +89,7 @@ class Lessor:
             raise Refused(LEASE_EXISTS)
 
         lease = Lease(lease_id, ttl)
-        lease.epoch = self._epoch
+        lease.epoch = self._epoch  # so that `_get` does not treat it as a lease from before the last role change
         self._leases[lease_id] = lease
 
         if self.primary:
@@ -149,7 +152,7 @@ class Lessor:
             if remaining_ttl:
                 lease.unapplied_checkpoints = max(0, lease.unapplied_checkpoints - 1)
             else:
-                # Any checkpoint proposed before a renewal and still unapplied at this point has been lost.
+                # A 0 records a renewal. Any checkpoint that was proposed before it and is still unapplied was lost.
                 lease.unapplied_checkpoints = 0
             self._persist(lease)
 
@@ -162,7 +165,7 @@ class Lessor:
         not seen the renewals that the previous leader received, so with any less time a lease could expire while its
         holder is keeping it alive.
         """
-        self.demote()
+        self.demote()  # discards the times of any earlier role
 
         self.primary = True
         self._inherited = list(self._leases)
@@ -196,8 +199,9 @@ class Lessor:
 
         self._checkpoints.plan(lease, now)
         lease.expiry = now + lease.ttl
-        # The expiry can also move earlier, because `promote` may have given the lease more than its TTL.
-        if lease.queued > lease.expiry:  # `due` reschedules a queue entry that fires too early
+        # A queue entry that is too early can stay, because `due` reschedules it. One that is too late must move, which
+        # happens if `promote` gave the lease more than its TTL.
+        if lease.queued > lease.expiry:
             self._enqueue(lease, lease.expiry)
         return lease.ttl
 
@@ -205,7 +209,7 @@ class Lessor:
         """Return expired leases that must be revoked through the log, oldest expiry first.
 
         A lease is returned again after `REVOKE_RETRY_SECONDS` if it still exists. Each call does a bounded amount of
-        work; see `is_behind`.
+        work, and `is_behind` tells whether more is left.
         """
         now -= self._paused_seconds
         self._schedule_inherited()
@@ -302,7 +306,7 @@ class Lessor:
         lease = self._get(lease_id)
         if lease is None or lease_id in self._revoking:
             return 0.0
-        if not math.isfinite(lease.expiry):
+        if not math.isfinite(lease.expiry):  # only the primary has expiry times
             return float(lease.ttl)
         return max(0.0, lease.expiry - (now - self._paused_seconds))
 
@@ -334,7 +338,7 @@ class Lessor:
         for _, record in self._backend.scan(Bucket.LEASE):
             lease = decode(record)
             self._leases[lease.id] = lease
-            yield 2
+            yield 2  # work units
 
         for key, lease_id in keys.items():
             if lease_id in self._leases:
@@ -509,8 +513,8 @@ class CheckpointSchedule:
                 if remaining > interval:
                     self._schedule(lease, now + interval)
             elif due > now and lease.failover_ttl > interval:
-                # `failover_ttl` may be about to change, because the entry that clears the checkpoint may not have been
-                # applied yet.
+                # Not due yet. Check again within one interval, because `failover_ttl` may be about to change: the entry
+                # that clears the checkpoint may not have been applied yet.
                 self._schedule(lease, min(due, now + interval))
         return checkpoints
 

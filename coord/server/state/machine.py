@@ -2,7 +2,9 @@
 
 Only this module modifies keys, leases, alarms, members and users. The same commands in the same order must produce the
 same state and responses on every member, so results never depend on the clock, randomness or local settings. A command
-that raises `Refused` has no effect.
+that raises `Refused` has no effect, except for RESPONSE_TOO_LARGE.
+
+The numbers that the generators yield are units of work; see `coord.server.runtime.steps`.
 
 Source: etcd server/etcdserver/apply/apply.go.
 """
@@ -136,7 +138,8 @@ class StateMachine:
             self.auth.authorize(kind, envelope)
 
         if not answered:
-            # This must come after the permission check, so that every member checks the same keys.
+            # Skip the reads. This changes the request, so it must follow the permission check, in which every member
+            # has to check the same keys.
             if kind == "put":  # most of a follower's entries
                 return self._put(envelope.put, answered=False)
             drop_reads(envelope)
@@ -421,7 +424,7 @@ class StateMachine:
         # These are small enough to be loaded again.
         self.alarms.load()
         self.members.load()
-        self.auth.logins.clear()  # the skipped entries may have revoked them
+        self.auth.logins.clear()  # the skipped entries may have revoked these tokens
         self.auth.load()
 
         self.watch_hub.revisions_skipped(first_skipped)

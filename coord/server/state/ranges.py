@@ -3,6 +3,9 @@
 Each read runs at a single revision, in steps, so that a range over a million keys does not block the server. Writes may
 run between steps. The caller either pins the revision or checks after each step that it has not been compacted.
 
+The generators yield pairs: the units of work done (see `coord.server.runtime.steps`), and the step's result, which is
+empty if it has none. A revision key (`rev_key`) identifies one stored record of a key.
+
 Source: etcd server/etcdserver/txn/range.go.
 """
 
@@ -75,7 +78,7 @@ def check_streamable(request: pb.RangeRequest) -> None:
     """Check that RangeStream supports the request.
 
     Raises:
-        Refused: If it has a filter or is not sorted by key.
+        Refused: If it has a filter, or an explicit sort order other than ascending by key.
     """
     if request.sort_order != Range.NONE and not _ordered_by_key(request):
         raise Refused(Status(UNIMPLEMENTED, "RangeStream does not support custom sort orders"))
@@ -130,7 +133,7 @@ def encode_single(record: bytes | None) -> bytes:
 def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts:
     """Read a range at the request's revision, or else at `default_revision`. The revision must be readable.
 
-    Each part is a pair of work units and encoded response fields. The response has no header.
+    The result has the work units and the encoded response fields of each step. The response has no header.
     """
     revision = request.revision if request.revision > 0 else default_revision
     # At the newest revision, the index answers some requests without a scan.
@@ -149,13 +152,15 @@ def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts
     if _ordered_by_key(request) and not _has_filter(request):
         return _in_key_order(store, request, revision)
 
-    if is_newest and not store.index.count(*bounds(request.key, request.range_end)):  # as for every free lock
+    if is_newest and not store.index.count(*bounds(request.key, request.range_end)):  # as in any read of a free lock
         return iter([(2, b"")])
     return _filtered_or_sorted(store, request, revision)
 
 
 def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable[[], bytes]) -> Parts:
-    """Read a range for RangeStream. Each non-empty part is one chunk to send, and the last has the header.
+    """Read a range for RangeStream, and yield pairs of work units and a chunk to send.
+
+    The chunk is empty if there is nothing to send yet. The last one has the header and the count.
 
     The revision is not pinned, as in etcd: a client that stops reading must not delay compaction.
 
@@ -166,24 +171,24 @@ def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable
     header = encode_header()
     store.check_readable(revision)
 
-    # Collect parts into chunks. Steps that only scan do not count towards the size of a chunk.
-    parts: list[bytes] = []
-    cost = 0
-    for units, part in read(store, request, revision):
-        if part and cost + units > LARGE:
-            yield 0, b"".join(parts)
-            parts = []
-            cost = 0
-        parts.append(part)
-        if part:
-            cost += units
+    # Join the encoded fields into chunks of about `LARGE` units. Steps that only scan have no fields and do not count.
+    unsent: list[bytes] = []
+    unsent_units = 0
+    for units, fields in read(store, request, revision):
+        if fields and unsent_units + units > LARGE:
+            yield 0, b"".join(unsent)  # its work has already been reported
+            unsent = []
+            unsent_units = 0
+        unsent.append(fields)
+        if fields:
+            unsent_units += units
         yield units, b""
         store.check_readable(revision)
 
-    # The last part has the count, and is sent separately with the header.
-    last = parts.pop()
-    yield 0, b"".join(parts)
-    yield 0, header + last
+    # The last fields have the count, and are sent separately with the header.
+    last_fields = unsent.pop()
+    yield 0, b"".join(unsent)
+    yield 0, header + last_fields
 
 
 def _ordered_by_key(request: pb.RangeRequest) -> bool:
@@ -244,7 +249,7 @@ def scan(
         # leaves a tombstone until the next compaction.
         if revision == store.read_revision:
             keys = index.select(start, end, size)
-            live = index.live
+            live = index.live  # each entry begins with the revision key
             yield 2 + len(keys) // 4, [(key, live[key][:REVISION_KEY_LEN]) for key in keys]
         else:
             keys = index.select_with_deleted(start, end, size)
@@ -259,7 +264,7 @@ def scan(
 
 def describe(store: Store, key: bytes, rev_key: bytes, *, complete: bool) -> tuple[int, Record | tuple[Any, ...]]:
     """Return work units and a record's fields. The value and lease may be omitted unless `complete` is true."""
-    # The index has the revisions and the version of a key's current record.
+    # The index entry of a key begins with the revision key of its current record, and has its revisions and version.
     entry = store.index.live.get(key)
     if not complete and entry is not None and entry.startswith(rev_key):
         return 1, (key, *store.index.metadata(key))

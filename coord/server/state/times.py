@@ -2,6 +2,8 @@
 
 The times are for the history only, and nothing else may depend on them: they run backwards if a clock does. They are
 kept apart from the records, so that responses, hashes and snapshot files stay the same as etcd's.
+
+The numbers that the generators yield are units of work; see `coord.server.runtime.steps`.
 """
 
 from __future__ import annotations

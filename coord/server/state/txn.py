@@ -4,6 +4,8 @@ A transaction runs in two phases. First, all comparisons are evaluated, includin
 chosen path, and every operation on that path is checked. Only then are the operations executed, at which point none of
 them can fail.
 
+The numbers that the generators yield are units of work; see `coord.server.runtime.steps`.
+
 Source: etcd server/etcdserver/txn/txn.go.
 """
 
@@ -56,7 +58,7 @@ def _drop_reads(message: Any, field: str) -> None:
         case "put" | "delete_range":
             getattr(message, field).prev_kv = False
         case "range":
-            # Keep the revision, because it determines whether the transaction is rejected.
+            # Reduce it to counting one key. Keep the revision, which determines whether the transaction is rejected.
             message.request_range.range_end = b""
             message.request_range.count_only = True
         case "txn":
@@ -134,7 +136,7 @@ class Transaction:
     def delete(
         self, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
     ) -> Steps[pb.DeleteRangeResponse | None]:
-        """Delete a range. Return `response` without its header, or None if it would be too large."""
+        """Delete a range. Fill in `response`, except for its header, and return it, or None if it is too large."""
         store = self._store
         index = store.index
         start, end = bounds(request.key, request.range_end)
@@ -173,7 +175,7 @@ class Transaction:
         Raises:
             Refused: If any operation on the path is invalid, as in etcd since 3.6.
         """
-        compares = request.compare[:]  # `coord.server.state.validation` explains the copies
+        compares = request.compare[:]  # a list is faster to iterate than a repeated field
         succeeded = True
         for compare in compares:
             holds = self._holds_in_index(compare)
@@ -200,7 +202,10 @@ class Transaction:
         return _Path(succeeded, operations)  # keywords would slow down every transaction
 
     def _holds_in_index(self, compare: pb.Compare) -> bool | None:
-        """Evaluate the usual comparison, of one key's revision or version. Return None for any other."""
+        """Evaluate the usual comparison, of one key's revision or version, from the index.
+
+        Return None for any other comparison, or if the index has moved past the revision that is being read.
+        """
         store = self._store
         target = compare.target
         if target not in INDEXED_TARGETS or compare.range_end or self._revision != store.read_revision:
@@ -271,7 +276,7 @@ class Transaction:
                         yield units
                 case "request_put":
                     previous = self._writer.put(operation)
-                    self._revision = self._store.read_revision
+                    self._revision = self._store.read_revision  # includes the uncommitted writes
                     answer.response_put.header.revision = self._revision
                     if previous is not None:
                         self._add(answer.response_put.prev_kv, previous)

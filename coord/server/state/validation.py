@@ -95,7 +95,8 @@ def _check_operations(
 ) -> None:
     """Check all operations, and add the keys that they write, in any branch, to `puts` and `deletes`.
 
-    `max_ops` limits the comparisons and each branch separately. A nested transaction gets what the longest leaves.
+    `max_ops` limits the comparisons and each branch separately. The limit of a nested transaction is reduced by the
+    longest of the three. The delete of a range is recorded as `_ANY_KEY`.
     """
     compares = request.compare[:]
     success = request.success[:]
@@ -142,16 +143,16 @@ def _check_duplicates(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], KeyRa
     key, so the range is empty here. Deletes in a nested transaction conflict only with later operations.
     """
     operations = unpack(branch)
-    requests = [request for kind, request in operations if kind == "request_delete_range"]
-    deletes = KeyRanges([(request.key, request.range_end or request.key + b"\0") for request in requests])
+    delete_requests = [request for kind, request in operations if kind == "request_delete_range"]
+    deletes = KeyRanges([(request.key, request.range_end or request.key + b"\0") for request in delete_requests])
 
     puts: set[bytes] = set()
     for kind, request in operations:
         if kind == "request_txn":
             _check_nested(request, puts, deletes)
 
-    keys = [request.key for kind, request in operations if kind == "request_put"]
-    _add_puts(keys, conflicting=puts, puts=puts, deletes=deletes)
+    put_keys = [request.key for kind, request in operations if kind == "request_put"]
+    _add_puts(put_keys, conflicting=puts, puts=puts, deletes=deletes)
     return puts, deletes
 
 

@@ -1,4 +1,8 @@
-"""Reads a lagging watcher's missed events from the store."""
+"""Reads a lagging watcher's missed events from the store.
+
+The numbers that the generators yield, and the budgets, are units of work; see `coord.server.runtime.steps`. A revision
+key identifies one change in the store: it has the revision (`main`) and the change's position in it.
+"""
 
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
@@ -24,8 +28,8 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
     """Read missed events into the watcher's batch until it is full or the budget is spent.
 
     Events can be found either from the history of the watched keys or by scanning all changes in each revision. The
-    history is used unless the scan would make more progress. Reading stops at a revision boundary and advances
-    `watcher.next_revision`.
+    history is used if there are few keys, unless the scan could make more progress. Reading stops at a revision
+    boundary and advances `watcher.next_revision`.
 
     Source: etcd server/storage/mvcc/watcher_group.go (eventBatch), watchable_store.go (syncWatchers).
     """
@@ -35,16 +39,17 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
     else:
         key_count = store.index.count_with_deleted(watcher.start, watcher.end)
 
-    # A running compaction may still remove records at the compact revision that the history would list.
     has_few_keys = key_count <= max(_FEW_KEYS, min(revisions_behind, budget))
+
+    # The history is not used at the compact revision, where a running compaction may still remove records it lists.
     if has_few_keys and watcher.next_revision > store.compact_revision:
-        revisions, end = _read_key_history(store, watcher, budget)
+        revisions, first_uncovered = _read_key_history(store, watcher, budget)
         # The history is better if it reaches the present, or covers as many revisions as a scan could.
-        is_useful = end > store.revision or end - watcher.next_revision >= budget
+        is_useful = first_uncovered > store.revision or first_uncovered - watcher.next_revision >= budget
         yield key_count + len(revisions)
         if is_useful:
             history = ((main, map(store.load_change, rev_keys)) for main, rev_keys in revisions)
-            yield from _add_to_batch(store, watcher, history, end=end, budget=budget)
+            yield from _add_to_batch(store, watcher, history, end=first_uncovered, budget=budget)
             return
 
     # Scan all changes, one revision after the other.

@@ -14,6 +14,8 @@ A watcher is in one of three states:
 A slow client therefore delays only its own watchers. A `WatchQuota` limits the combined memory of all streams on a
 connection.
 
+The numbers that the generators yield are units of work; see `coord.server.runtime.steps`.
+
 Source: etcd server/storage/mvcc/watchable_store.go.
 """
 
@@ -47,7 +49,8 @@ class WatchHub:
     """Manages all watchers on a store.
 
     Attributes:
-        on_work: Called when the first watcher starts lagging. The callback should schedule `catch_up`.
+        on_work: Called when the first watcher starts lagging, and after `revisions_skipped`. The callbacks should
+            schedule `catch_up`.
         fragment_bytes: The size at which responses are split if the client requested fragmentation.
         streams: All open streams.
         unpublished: The changes in the current revision, until `publish` has delivered them.
@@ -89,7 +92,7 @@ class WatchHub:
     def publish(self) -> Steps[None]:
         """Deliver the last commit to the synced watchers. This must finish before the next commit.
 
-        The cost depends only on the number of matching watchers. Watchers on the same range share their events.
+        Watchers on other keys are not visited. Watchers on the same range share their events.
         """
         changes = self.unpublished
         revision = self._store.revision
@@ -128,7 +131,7 @@ class WatchHub:
         """Queue the same events of the current revision for these watchers. One whose stream is full is blocked."""
         revision = self._store.revision
         size = sum(map(len, events))
-        # The work for one watcher includes copying the events, unless they are too large to be flushed.
+        # The work units for one watcher. Copying the events counts only up to `_FLUSHED_BYTES`.
         cost = 1 + len(events) // _EVENTS_PER_UNIT + min(size, _FLUSHED_BYTES) // UNIT_BYTES
 
         units = 0
@@ -136,7 +139,7 @@ class WatchHub:
             # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
             if events and watcher.synced and watcher.next_revision <= revision:
                 stream = watcher.stream
-                if not stream.queue:  # the stream's first response in this step
+                if not stream.queue:  # its first queued response causes a write to the connection
                     units += _WRITE_UNITS
                 if not stream.enqueue_events(watcher, header, events, size):
                     self._fall_behind(watcher, revision)
@@ -155,11 +158,15 @@ class WatchHub:
         watcher.next_revision = revision
 
     def revisions_skipped(self, first: int) -> None:
-        """Make watchers catch up after the store has skipped the revisions starting at `first`."""
+        """Make synced watchers catch up after a snapshot has moved the store past the revisions from `first` on.
+
+        A watcher that starts beyond the store's next revision has missed nothing, and stays synced. Catching up would
+        move it back to that revision, so that it would get events from before its start.
+        """
         for stream in self.streams:
             for watcher in stream.watchers.values():
-                # Catching up would lower a start revision that is still in the future.
                 if watcher.synced and watcher.next_revision <= self._store.revision + 1:
+                    # It has seen everything before `first`, but may have asked to start later than that.
                     self._fall_behind(watcher, max(first, watcher.next_revision))
                     self.lagging[watcher] = None
 
@@ -191,7 +198,7 @@ class WatchHub:
             if watcher not in self.lagging:  # cancelled in the meantime
                 return
 
-        # Keep an unfinished batch for later, unless it is large and has stopped growing.
+        # An unfinished batch is not sent yet, unless it is large and has stopped growing.
         is_current = watcher.next_revision > store.revision
         if not (is_compacted or is_current or is_batch_full(watcher)):
             if is_batch_small(watcher):

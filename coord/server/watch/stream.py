@@ -205,7 +205,7 @@ class WatchStream:
         return INVALID_ID
 
     def cancel(self, watch_id: int) -> bool:
-        """Stop a watcher; no events follow the response. For an unknown ID, only return False, as etcd ignores it."""
+        """Stop a watcher and queue its last response. For an unknown ID, queue nothing, like etcd, and return False."""
         watcher = self.watchers.get(watch_id)
         if watcher is None:
             return False
@@ -280,7 +280,7 @@ class WatchStream:
         self._sending_bytes = len(header_fields) + sum(map(len, events))
         self._bytes -= self._sending_bytes
 
-        # Wait until the queue is half empty, because resuming after every response would cost a lookup each time.
+        # Wait until the queue is half empty, because each resumed watcher looks up its missed events in the store.
         if self.blocked and len(self.queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
             self._hub.resume(self)
 
@@ -323,7 +323,8 @@ class WatchStream:
     def has_room(self) -> bool:
         """True if both the queue and the quota have room for events.
 
-        Most of the quota is reserved for idle streams, so that stalled streams do not block the others.
+        Beyond its first quarter, the quota is reserved for streams that have nothing queued or being sent, so that
+        stalled streams do not block the others.
         """
         used = self.quota.queued_bytes
         if used < QUOTA_QUEUE_BYTES // 4:
@@ -375,7 +376,7 @@ class WatchStream:
             self._wake()
 
     def _release(self, size: int) -> None:
-        """Give `size` bytes back to the quota, and resume the streams that are waiting for it."""
+        """Give `size` bytes back to the quota. Once a quarter of it is free, resume the streams that are waiting."""
         quota = self.quota
         quota.queued_bytes -= size
 
