@@ -644,6 +644,7 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
     """Build a model instance with read-only containers from values by path.
 
     Stored values are validated as JSON, so that a strict model accepts a string for a date or a list for a tuple.
+    Without `as_json`, or if a value has no JSON form, they are validated as Python objects in lax mode instead.
 
     Raises:
         ConfigInvalid: If the values do not match the model. The model's own error is chained as the cause.
@@ -655,7 +656,7 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
         try:
             values = {path: _to_json_types(value, leaf_at(schema, path).bytes_mode) for path, value in values.items()}
         except ValueError:
-            as_json = False  # `defaults` may contain any object
+            as_json = False  # the application's defaults may contain any object
     tree = _apply_aliases(nest(values), schema)
 
     try:

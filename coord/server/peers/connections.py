@@ -224,7 +224,8 @@ class IncomingConnection:
                 start = end
 
             del buffer[:start]
-            if start:  # also for a mere ping: a learner may send nothing else, and must still learn of its removal
+            # Even without payloads: a removed learner may only respond to pings, and `receive` must still refuse it.
+            if start:
                 self._receive(payloads)
         except Exception as error:  # noqa: BLE001 - raised by `serve`
             self._failure.set_exception(error)

@@ -171,7 +171,8 @@ async def settle(batch: Sequence[Settlement], deadline: float | None) -> list[bo
             result, _ = await retrier.resolve(request)
             return result
         finally:
-            if retrier.in_doubt:  # a response was lost; `was_applied` needs to know of which kind of request
+            # After a lost response, record for `was_applied` whether that request would have deleted the job.
+            if retrier.in_doubt:
                 for settlement in batch:
                     settlement.claim.unconfirmed.add(settlement.deletes)
 
