@@ -100,10 +100,12 @@ print(held.state.name, coord.lock("unhooked/parent").locked())
 
 @pytest.mark.linux
 @pytest.mark.parametrize("close_below", ["3", "256"], ids=["worker", "daemon"])
-def test_a_fork_that_runs_no_hooks_is_detected(shared: ServerProcess, close_below: str) -> None:
+def test_a_fork_that_runs_no_hooks_is_detected(close_below: str) -> None:
     """uWSGI forks from C."""
-    command = [sys.executable, "-c", FORK_WITHOUT_HOOKS, shared.endpoint, close_below]
-    output = subprocess.check_output(command, text=True, timeout=90)
+    # The child leaves its leases behind, which would fail a test that runs later on the shared server.
+    with make_server("bundled") as server:
+        command = [sys.executable, "-c", FORK_WITHOUT_HOOKS, server.start().endpoint, close_below]
+        output = subprocess.check_output(command, text=True, timeout=90)
     assert output == "LOST True False\nHELD True\n"
 
 
