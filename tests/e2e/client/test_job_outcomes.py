@@ -11,13 +11,15 @@ import pytest
 
 import coord
 from coord.errors import JobFailed
-from tests.e2e.server.test_upgrade import extract
-from tests.support.servers import ETCD, ServerProcess, leader_of, running_cluster
+from tests.conftest import make_server
+from tests.e2e.server.test_upgrade import RELEASES, extract
+from tests.support.servers import ETCD, leader_of, running_cluster
 from tests.support.waiting import PATIENCE, in_thread, sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
-RELEASE_1_2 = "72068abc"
+# CI runs this folder with `--servers=bundled`, so the `server` fixture would never be etcd.
+SERVERS = ["bundled", pytest.param(ETCD, marks=pytest.mark.real_etcd)]
 
 OLD_PROGRAM = """
 import sys
@@ -35,18 +37,17 @@ with coord.connect(sys.argv[1], namespace=sys.argv[2]) as client:
 """
 
 
-def test_producers_workers_and_purges_of_the_previous_release(
-    server: ServerProcess, prefix: bytes, tmp_path: Path
-) -> None:
-    extract(RELEASE_1_2, tmp_path)
-    command = [sys.executable, "-c", OLD_PROGRAM, server.endpoint, prefix.decode()]
+@pytest.mark.parametrize("server_name", SERVERS)
+def test_producers_workers_and_purges_of_the_previous_release(server_name: str, prefix: bytes, tmp_path: Path) -> None:
+    extract(RELEASES["1.2.0"], tmp_path)
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
 
-    with coord.connect(server.endpoint, namespace=prefix) as client:
+    with make_server(server_name) as server, coord.connect(server.start().endpoint, namespace=prefix) as client:
         mail = client.queue("mail")
         hung, following = mail.put_many(["hung", "following"])
         purged = client.queue("purged").put("x")
 
+        command = [sys.executable, "-c", OLD_PROGRAM, server.endpoint, prefix.decode()]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=pipe, stdout=pipe, text=True) as old:
             assert old.stdout is not None
@@ -66,7 +67,7 @@ def test_producers_workers_and_purges_of_the_previous_release(
             client.queue("purged").wait(purged)
 
 
-@pytest.mark.parametrize("server_name", ["bundled", pytest.param(ETCD, marks=pytest.mark.real_etcd)])
+@pytest.mark.parametrize("server_name", SERVERS)
 def test_a_wait_survives_a_change_of_leader(server_name: str) -> None:
     with running_cluster(server_name) as members:
         leader = leader_of(members)

@@ -24,7 +24,8 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-RELEASES = {"1.0.0": "0fc3def2", "1.1.0": "3b390cb3"}
+RELEASES = {"1.0.0": "0fc3def2", "1.1.0": "3b390cb3", "1.2.0": "72068abc"}  # oldest first
+PREVIOUS_RELEASE = list(RELEASES)[-1]
 PREVIOUS_FORMAT = "ec6ae190"  # has data version 3
 
 
@@ -134,8 +135,10 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
             with mixed_clients(tmp_path, members) as wait_for_progress:
                 wait_for_progress()
                 for member in members:
+                    assert client.status(member.endpoint).coord_version == release
                     restart(member, ROOT)
                     wait_for_progress()
+                    assert client.status(member.endpoint).coord_version == coord.__version__
                     assert len(hashes(client, members)) == 1, "the members have different hashes"
         finally:
             stop.set()
@@ -147,7 +150,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
 @pytest.mark.slow
 @pytest.mark.real_etcd
 def test_clients_of_both_releases_share_locks_and_a_queue_on_etcd(tmp_path: Path) -> None:
-    extract(RELEASES["1.1.0"], tmp_path)
+    extract(RELEASES[PREVIOUS_RELEASE], tmp_path)
     with make_server(ETCD) as server, mixed_clients(tmp_path, [server.start()]) as wait_for_progress:
         wait_for_progress()
         server.restart()
