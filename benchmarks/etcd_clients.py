@@ -146,6 +146,7 @@ ASYNCIO = {"coord.aio": coord_aio_calls, "aetcd": aetcd_calls, "etcd-client-py":
 
 
 def serve_blocking(name: str, operation: str, port: int) -> None:
+    """Run the requested rounds with a blocking client. "watch" is timed from a put until its event arrives."""
     arrivals = queue.SimpleQueue[float]()
 
     def record_arrivals() -> None:
@@ -179,6 +180,7 @@ def serve_blocking(name: str, operation: str, port: int) -> None:
 
 
 async def serve_asyncio(name: str, operation: str, port: int) -> None:
+    """Like `serve_blocking`, for an asyncio client."""
     arrivals = asyncio.Queue[float]()
 
     async def record_arrivals() -> None:

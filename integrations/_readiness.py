@@ -63,14 +63,15 @@ class Readiness:
             except ClosedError:
                 return
             except Exception as error:  # noqa: BLE001 - giving up would leave the worker unready until it restarts
-                if type(error) is not logged:
+                if type(error) is not logged:  # a series of equal errors is logged once
                     logged = type(error)
                     logger.warning("the application is not ready: %s", error)
             else:
                 self._has_access = True
                 return
 
-            await self._sleep(jittered(exponential_delay(attempt, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)))
+            delay = exponential_delay(attempt, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
+            await self._sleep(jittered(delay))
 
     async def _check_namespace(self) -> None:
         """Raise unless the user may access some key of the namespace."""
@@ -87,6 +88,7 @@ class Readiness:
 
     async def respond(self, other_failures: Sequence[BackgroundFailure] = ()) -> tuple[dict[str, object], int]:
         """Return the body and the status for a probe. `other_failures` are those of the application's second client."""
+        # Only the probes within `WAIT_SECONDS` of the first one wait for the startup.
         if self._wait_until is None:
             self._wait_until = time.monotonic() + WAIT_SECONDS
         while not (started := self._has_started()) and time.monotonic() < self._wait_until:

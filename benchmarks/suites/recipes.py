@@ -94,9 +94,8 @@ def measure(run: Run) -> None:
         url = f"postgresql://{address}/postgres"
         for workload in WORKLOADS:
             for processes in PROCESSES[:2] if run.quick else PROCESSES:
-                figure = Figure(
-                    f"{workload}, {processes} process{'es' * (processes > 1)}", "per second", higher_is_better=True
-                )
+                noun = "process" if processes == 1 else "processes"
+                figure = Figure(f"{workload}, {processes} {noun}", "per second", higher_is_better=True)
                 subjects = {
                     "coord": partial(measure_coord, figure, endpoint, workload, processes),
                     "PostgreSQL": partial(measure_postgres, figure, url, workload, processes),

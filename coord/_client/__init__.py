@@ -17,7 +17,7 @@ What recipes run on::
     network_backend      the `coord._backend.backend.Backend` that sends its requests over a connection
     leases/              the thread that renews leases and cleans up their keys; also `client.lease`
     watch_stream/        the stream that all watches of a client share
-    background           background tasks, as threads or as asyncio tasks
+    background           background tasks, as threads or as asyncio tasks, and the list of those that have failed
     outage               lets non-blocking calls fail immediately during a long outage
 
 The path of a call::

@@ -89,7 +89,7 @@ class Settings:
         tls: Certificates for https endpoints. None uses the system trust store.
         user: User name; None for no authentication.
         password: The user's password, or a source that is read before each login.
-        contexts: What has been loaded from `tls`.
+        contexts: Creates the SSL context from `tls`, for all connections of the client.
     """
 
     endpoints: tuple[Endpoint, ...]

@@ -54,7 +54,8 @@ class Tls:
 class ContextCache:
     """The latest SSL context that could be created from a client's files.
 
-    All connections of the client share it, because one may be the first to its endpoint while the files are replaced.
+    All connections of the client share it. While the files are being replaced, even the first connection to an endpoint
+    can then use the previous context.
     """
 
     def __init__(self, tls: Tls | None = None) -> None:

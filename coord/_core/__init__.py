@@ -10,14 +10,14 @@ coroutines.py, which explains how one algorithm serves both threads and asyncio.
       model           their results, and the other value types
       keys            the encoding of keys, and the ranges of prefixes and namespaces
       txn_builder     collects a transaction step by step
-      watch_spec      the options of a watch
+      watch_spec      the options of a watch, its buffer size and its heartbeat
       process_key     the key that names the process behind a lease
 
     The application's arguments and functions
       durations       durations and timeouts
       validation      checks of numbers
       callables       checks and calls the application's functions
-      subtasks        calls one in a task of its own, so that it cannot swallow a cancellation
+      subtasks        calls one in a task of its own, so that it cannot swallow a cancellation; shields from AnyIO
       misuse          turns a forgotten ``await``, or the wrong kind of ``with``, into an error
 
     Threads and tasks
@@ -39,7 +39,7 @@ coroutines.py, which explains how one algorithm serves both threads and asyncio.
     The life of the process
       fork            resets what a forked child inherits
       signals         exits gracefully on SIGTERM
-      servings        its registered servers, for readiness probes
+      servings        the open `serving()` objects, for readiness probes
       shutdown        the exit handler, and the order of its stages
 
     Logs, warnings and metrics

@@ -33,11 +33,12 @@ _INTERNAL_THREADS: Final = (
     "coord-report ",
     "coord-watch",
 )
-"""How the names of the threads begin that run no jobs or callbacks, and so hold no locks for the application."""
+"""The name prefixes of the threads that run no jobs or callbacks, and so hold no locks for the application. Those that
+end in a space belong to background tasks, whose threads are named "coord-<task>"."""
 
 _handlers: Final[dict[Callable[[], object], ExitStage]] = {}
 _hooked_worker = -1  # fork generation of the multiprocessing worker in which the finalizer is registered
-_celery_child_exits = False
+_celery_child_is_exiting = False
 
 
 def at_exit(stage: ExitStage, handler: Callable[[], object]) -> None:
@@ -60,9 +61,9 @@ def shutdown() -> None:
 
 
 def is_exiting() -> bool:
-    """Return whether the interpreter or this multiprocessing worker is running its exit handlers."""
+    """Return whether the interpreter, or this worker of multiprocessing or Celery, is running its exit handlers."""
     util = sys.modules.get("multiprocessing.util")  # slow to import, and only relevant if it is already in use
-    if _celery_child_exits or not threading.main_thread().is_alive():
+    if _celery_child_is_exiting or not threading.main_thread().is_alive():
         return True
     return util is not None and util.is_exiting()
 
@@ -96,11 +97,11 @@ def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
 
     In that case, only withdraw the declarations. The leases then have to expire.
     """
-    global _celery_child_exits
-    _celery_child_exits = True
+    global _celery_child_is_exiting
+    _celery_child_is_exiting = True
 
-    # Celery joins no threads, and they run for up to a second longer. So daemon threads count too.
-    # So do those of periodic jobs: while `shutdown` waited for a run, the pool could not replace this child.
+    # Daemon threads count too, because Celery joins no thread, and all of them run for up to a second longer.
+    # The thread of a periodic job counts, because the pool could not replace this child while `shutdown` awaited a run.
     others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
     if all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
         shutdown()

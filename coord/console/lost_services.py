@@ -53,9 +53,11 @@ class LostServices:
         except (ValueError, LookupError, TypeError, RecursionError):  # another program's key, and not an instance
             return
 
-        self._losses[service] = Loss(Instance(service=service, id=instance_id, address=address), time=now)
+        instance = Instance(service=service, id=instance_id, address=address)
+        self._losses[service] = Loss(instance, time=now)
         if len(self._losses) > _MAX_SERVICES:
-            del self._losses[next(iter(self._losses))]
+            oldest = next(iter(self._losses))
+            del self._losses[oldest]
 
     async def check(self) -> None:
         """Confirm or forget each loss. Confirmed ones are checked again, because the watch may have missed events."""
@@ -69,7 +71,6 @@ class LostServices:
                 self.forget(service)
 
     async def _is_problem(self, loss: Loss) -> bool:
-        """Return whether the loss is recent, its service has no instance, and no drain explains that."""
         """Return whether a loss is recent, has left its service without instances, and is not covered by a drain."""
         if time.time() - loss.time > REMEMBERED_SECONDS:
             return False

@@ -27,13 +27,13 @@ class Stall(NamedTuple):
         running: The number of running jobs.
         running_for: The seconds since the newest of them was taken.
         waited: The seconds for which the oldest ready job has waited.
-        limited: Whether all running jobs have a visibility timeout.
+        has_timeout: Whether all running jobs have a visibility timeout.
     """
 
     running: int
     running_for: float
     waited: float
-    limited: bool
+    has_timeout: bool
 
 
 async def unattended_for(keys: QueueKeys, threshold: float, retrier: Retrier) -> float | None:
@@ -42,7 +42,7 @@ async def unattended_for(keys: QueueKeys, threshold: float, retrier: Retrier) ->
         return None
 
     # Without a consumer, every taken job is an orphan, and so is ready.
-    waited = await _head_waited(keys, (keys.delayed, keys.taken_jobs), threshold, retrier)
+    waited = await _longest_wait(keys, (keys.delayed, keys.taken_jobs), threshold, retrier)
     if waited is None or await _has_consumer(keys, retrier):
         return None
     return waited
@@ -62,15 +62,15 @@ async def find_stall(keys: QueueKeys, threshold: float, retrier: Retrier) -> Sta
     if running_for <= threshold:
         return None
 
-    waited = await _head_waited(keys, (keys.delayed,), threshold, retrier)
+    waited = await _longest_wait(keys, (keys.delayed,), threshold, retrier)
     if waited is None:
         return None
 
-    limited = all(taker.limited for taker in takers)
-    return Stall(running=len(takers), running_for=running_for, waited=waited, limited=limited)
+    has_timeout = all(taker.has_timeout for taker in takers)
+    return Stall(running=len(takers), running_for=running_for, waited=waited, has_timeout=has_timeout)
 
 
-async def _head_waited(keys: QueueKeys, prefixes: Sequence[bytes], threshold: float, retrier: Retrier) -> float | None:
+async def _longest_wait(keys: QueueKeys, prefixes: Sequence[bytes], threshold: float, retrier: Retrier) -> float | None:
     """Return how long the oldest of the `_first_jobs` has waited, if that exceeds `threshold` and none moves."""
     first_jobs = await _first_jobs(keys, prefixes, retrier)
     ready_times = await _ready_times(keys, first_jobs, retrier)

@@ -129,7 +129,8 @@ async def read_active_keys(keys: QueueKeys, retrier: Retrier) -> tuple[list[KeyV
     leases = _leases(result.range(0).items)
     taken = sorted(result.range(1).items, key=lambda item: item.create_revision)
 
-    return [item for item in taken if item.key.removeprefix(keys.taken_jobs) in leases], leases
+    claimed = [item for item in taken if item.key.removeprefix(keys.taken_jobs) in leases]
+    return claimed, leases
 
 
 async def find_job(keys: QueueKeys, job: str, retrier: Retrier) -> JobInfo | None:
@@ -155,7 +156,8 @@ async def _locate(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue
     count_content = Get(keys.job_key(job), count_only=True)
     read_taken = Get(keys.taken_key(job))
     read_dead = Get(keys.dead_key(job))
-    reads = (read_claims, count_content, read_taken, read_dead, *map(Get, keys.likely_ready_keys(job)))
+    read_ready = [Get(key) for key in keys.likely_ready_keys(job)]
+    reads = (read_claims, count_content, read_taken, read_dead, *read_ready)
     result = await retrier.txn(Txn(then=reads))
     claims, content, *states = map(result.range, range(len(reads)))
     revision = result.header.revision

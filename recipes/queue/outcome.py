@@ -76,6 +76,8 @@ async def wait_for_job(keys: QueueKeys, job: str, retrier: Retrier, limit: WaitL
 async def was_cancelled(keys: QueueKeys, job: str, existed_at: int, retrier: Retrier) -> bool:
     """Return whether a job that is gone was cancelled, for a caller whose request to delete it got no response.
 
+    `existed_at` is a revision at which the job still existed.
+
     Raises:
         OutcomeUnknown: If the history does not say, or the server is unreachable.
     """
@@ -84,7 +86,7 @@ async def was_cancelled(keys: QueueKeys, job: str, existed_at: int, retrier: Ret
         if cancels.first is None or cancels.first.mod_revision <= existed_at:  # no job has been cancelled since
             return False
 
-        outcome = await _find_outcome(keys, job, existed_at, gone_at=cancels.header.revision, retrier=retrier)
+        outcome = await _find_outcome(keys, job, retrier, existed_at=existed_at, gone_at=cancels.header.revision)
         if outcome is not None:
             return outcome.cause == "cancelled"
 
@@ -95,7 +97,8 @@ async def _wait_for_outcome(keys: QueueKeys, job: str, retrier: Retrier, limit: 
     """Wait until a job is gone or dead, and return its outcome; None if the history does not say."""
     content_key = keys.job_key(job)
     dead_key = keys.dead_key(job)
-    reads = (Get(content_key, keys_only=True), Get(dead_key, keys_only=True), Get(*all_of(keys.failures_of(job))))
+    read_failures = Get(*all_of(keys.failures_of(job)))
+    reads = (Get(content_key, keys_only=True), Get(dead_key, keys_only=True), read_failures)
     targets = [WatchTarget(content_key, puts=False), WatchTarget(dead_key, deletes=False)]
 
     existed_at = 0  # until a read has found the job
@@ -103,7 +106,7 @@ async def _wait_for_outcome(keys: QueueKeys, job: str, retrier: Retrier, limit: 
         result = await retrier.txn(Txn(then=reads))
         content, dead, failures = map(result.range, range(len(reads)))
         if not content.items:
-            return await _find_outcome(keys, job, existed_at, gone_at=result.header.revision, retrier=retrier)
+            return await _find_outcome(keys, job, retrier, existed_at=existed_at, gone_at=result.header.revision)
         if dead.items:
             return _dead(failures)
 
@@ -115,15 +118,17 @@ async def _wait_for_outcome(keys: QueueKeys, job: str, retrier: Retrier, limit: 
             return await _read_outcome(keys, job, event.item.mod_revision, retrier)
 
 
-async def _find_outcome(keys: QueueKeys, job: str, existed_at: int, gone_at: int, retrier: Retrier) -> Outcome | None:
+async def _find_outcome(
+    keys: QueueKeys, job: str, retrier: Retrier, *, existed_at: int, gone_at: int
+) -> Outcome | None:
     """Search the history for the end of a job, and return its outcome; None if the history does not say.
 
     Args:
         keys: The keys of the queue.
         job: The job ID.
+        retrier: Sends the reads, whose number is logarithmic in the number of revisions to search.
         existed_at: A revision at which the job existed; 0 if none is known.
         gone_at: A later revision at which it did not.
-        retrier: Sends the reads, whose number is logarithmic in the number of revisions to search.
     """
     enqueued_after = parse_job_revision(job) or 0
     low = existed_at or enqueued_after
@@ -166,10 +171,11 @@ async def _read_outcome(keys: QueueKeys, job: str, revision: int, retrier: Retri
             return None
 
         if dead.before:
-            return _dead(await retrier.read(Get(*all_of(keys.failures_of(job)), revision=revision - 1)))
+            read_failures = Get(*all_of(keys.failures_of(job)), revision=revision - 1)
+            return _dead(await retrier.read(read_failures))
         if cancels.written:
             return Outcome("cancelled")
-        if taken.before and await _was_acknowledged(keys, job, taken.before, revision, retrier):
+        if taken.before and await _was_acknowledged(keys, job, taken.before, revision=revision, retrier=retrier):
             return Outcome("done")
         return Outcome("discarded")
     return None
@@ -188,8 +194,10 @@ async def _was_acknowledged(keys: QueueKeys, job: str, taken: KeyValue, revision
 
 async def _read_changes(reads: tuple[Get, ...], revision: int, retrier: Retrier) -> list[_Change]:
     """Return how one revision has changed the key of each read."""
-    pairs = tuple(read._replace(revision=at) for read in reads for at in (revision - 1, revision))
-    result = await retrier.txn(Txn(then=pairs))
+    pairs: list[Get] = []
+    for read in reads:
+        pairs += [read._replace(revision=revision - 1), read._replace(revision=revision)]
+    result = await retrier.txn(Txn(then=tuple(pairs)))
 
     items = [result.range(position).first for position in range(len(pairs))]
     return [_Change(before, after) for before, after in zip(items[::2], items[1::2], strict=True)]

@@ -286,12 +286,12 @@ class Taker(NamedTuple):
     Attributes:
         process: Its description, such as "web1 (pid 71)".
         at: The Unix time at which it took the job, by its clock. coord 1.2 and earlier do not store it.
-        limited: Whether it enforces a visibility timeout.
+        has_timeout: Whether it enforces a visibility timeout.
     """
 
     process: str = ""
     at: float = 0.0
-    limited: bool = False
+    has_timeout: bool = False
 
 
 def parse_taker(value: bytes) -> Taker:
@@ -300,7 +300,7 @@ def parse_taker(value: bytes) -> Taker:
         fields = json.loads(value)
         process = describe_process(str(fields["host"]), int(fields["pid"]))
         whole_seconds = int(fields.get("at", 0))  # also rejects NaN and infinity
-        return Taker(process=process, at=float(whole_seconds), limited=bool(fields.get("limited")))
+        return Taker(process=process, at=float(whole_seconds), has_timeout=bool(fields.get("limited")))
     except PARSE_ERRORS:
         return Taker()
 

@@ -4,6 +4,9 @@ A member is often slow because it is overloaded. If every slow call checked on i
 would slow it down further, and cause more checks. Calls therefore share their checks, and send them less often the
 longer the member stays slow. A member that only waits for an election responds to a check promptly, so a check that is
 itself slow makes them back off immediately.
+
+The slow calls to an address, or on a connection, share one `Checks`: a `SharedCheck` of each kind, and the `Schedule`
+of both. Streams have a simpler rule, `SilenceCheck`.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ TIMER_SLACK: Final = 0.02
 """What is due within this many seconds counts as due, because its caller may not wake up again for much longer."""
 
 _GROWTH: Final = 1 / 5
-"""The interval is this fraction of the time for which calls have been slow, so it delays a failover by no more."""
+"""The interval as a fraction of the time for which calls have been slow. A failover is delayed by at most that."""
 
 _LONGEST: Final = 8
 """The longest interval, as a multiple of the first."""
@@ -35,6 +38,8 @@ start a search for another member, whose new connection costs a server as much a
 
 
 class _Request(NamedTuple):
+    """One check that has been sent."""
+
     sent_at: float
     call: UnaryCall
 
@@ -58,7 +63,7 @@ class Schedule:
         self.first = first
         self.slow_since = 0.0
         self.overdue: UnaryCall | None = None
-        self._slow_at = -math.inf
+        self._slow_at = -math.inf  # when a call was last found to be slow
 
     def record_slow_call(self, instant: float) -> None:
         """Extend the period, or begin a new one."""
@@ -109,6 +114,7 @@ class SharedCheck:
         schedule = self._schedule
         schedule.record_slow_call(instant)
 
+        # The first check that is itself slow switches to the longest interval.
         latest = self._latest
         if schedule.overdue is None and latest.is_unanswered(schedule.slow_since, patience=schedule.first):
             schedule.overdue = latest.call
@@ -120,7 +126,9 @@ class SharedCheck:
 
         if latest.call.answer is not None:
             self._answered = latest
-        self._latest = _Request(instant, UnaryCall())  # first, because other threads run while this one sends
+
+        # Other threads run while this one sends. The placeholder keeps them from finding the check due too.
+        self._latest = _Request(instant, UnaryCall())
         self._latest = _Request(instant, send())
 
     def answer(self, since: float) -> bytes | Status | None:

@@ -67,7 +67,8 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
         return None, names
 
     lost = [_finding_for(loss) for loss in account.feed.lost_services.confirmed.values()]
-    return sorted([*lost, *findings], key=lambda finding: _SEVERITIES.index(finding.severity)), names
+    by_severity = sorted([*lost, *findings], key=lambda finding: _SEVERITIES.index(finding.severity))
+    return by_severity, names
 
 
 def _finding_for(loss: Loss) -> Finding:

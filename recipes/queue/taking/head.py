@@ -95,7 +95,7 @@ class QueueHead:
 
     Args:
         wall_clock: Returns the Unix time, which is stored with each job that is taken.
-        limited: Whether jobs have a visibility timeout. It is stored too, for `doctor`.
+        has_timeout: Whether jobs have a visibility timeout. It is stored too, for `doctor`.
 
     Attributes:
         batcher: Combines the transactions that claim or settle jobs.
@@ -110,16 +110,16 @@ class QueueHead:
     window_size = 512
 
     def __init__(
-        self, keys: QueueKeys, gate: QueueGate | None, wall_clock: Callable[[], float], *, limited: bool = False
+        self, keys: QueueKeys, gate: QueueGate | None, wall_clock: Callable[[], float], *, has_timeout: bool = False
     ) -> None:
         self.keys: Final = keys
         self.batcher: Final = Batcher(Put(keys.returned))
         self._gate = gate
         self._wall_clock = wall_clock
 
-        # The fields that are the same for every job that this object takes.
+        # The fields that are the same for every job that this object takes. `parse_taker` reads them.
         self._taker: dict[str, str | bool] = {"host": socket.gethostname()}
-        if limited:
+        if has_timeout:
             self._taker["limited"] = True
 
         gate_keys = [keys.gate]

@@ -1,4 +1,4 @@
-"""Tells a worker which jobs have been cancelled, by watching the key ``cancels``.
+"""Notifies a worker of cancelled jobs, by watching the key ``cancels``.
 
 This is only a hint. A cancelled job has no claim, so the server rejects its writes, and if the event is missed, the
 keeper reports the loss after its next renewal. Nothing here waits, so the watch needs no thread or task of its own.
@@ -41,13 +41,13 @@ class Cancellations:
         self.unread = False
         self.recent: Final = deque[str](maxlen=MAX_RECENT)
 
-    def follow(self, claimed_at: int) -> None:
+    def follow(self, claim_revision: int) -> None:
         """Watch from the revision of a claim, unless there is a watch. A worker that never gets a job needs none."""
         if self._watch is not None:
             return
 
         with suppress(CoordError):
-            watch = self._backend.watch([self._target], from_revision=claimed_at + 1)
+            watch = self._backend.watch([self._target], from_revision=claim_revision + 1)
             watch.listen(self._notify)
             self._watch = watch
             self._notify()  # last, for events that arrived before `read` could see the watch

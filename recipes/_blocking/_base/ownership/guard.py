@@ -93,11 +93,15 @@ class Guard(BlockGuard):
         if ttl is None:
             return self.txn().put(key, value).commit(timeout=timeout)
 
+        @as_coroutine
+        def write_fenced(request: ops.Put, timeout: Timeout) -> TxnResult:
+            return self.txn().then(request).commit(timeout=timeout)
+
         self.check()  # first, so that an outage reports the loss instead of a timeout of the lease request
         backend = self._hold.backend
         deadline = call_deadline(backend, timeout)
-        write = as_coroutine(lambda request, timeout: self.txn().then(request).commit(timeout=timeout))
-        return run_blocking(write_expiring(backend, ops.put(key, value), ttl_seconds(ttl), deadline, write))
+        request = ops.put(key, value)
+        return run_blocking(write_expiring(backend, request, ttl_seconds(ttl), deadline, write=write_fenced))
 
     def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a blocking function under this guard and return its result.
