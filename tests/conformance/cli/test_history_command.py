@@ -35,10 +35,10 @@ def environment(endpoint: str, prefix: bytes) -> dict[str, str]:
     return {"COORD_ENDPOINTS": endpoint, "COORD_NAMESPACE": prefix.decode()}
 
 
-def run(environment: dict[str, str], *words: str) -> list[str]:
+def run(environment: dict[str, str], *words: str) -> actors.Actor:
     with actors.coord(*words, environment=environment) as command:
         assert command.end(60) == 0, command.text
-        return command.text.splitlines()
+        return command
 
 
 def test_holders_and_tokens_equal_what_killed_processes_logged(
@@ -53,7 +53,7 @@ def test_holders_and_tokens_equal_what_killed_processes_logged(
             victim.kill()
     until(lambda: not client.lock("invoices").contenders(), "the end of all leases", 60)
 
-    logged = {(each.pid, int(line[5:])) for each in workers for _, line in each.lines if line.startswith("held ")}
+    logged = {(each.pid, int(line.removeprefix("held "))) for each in workers for _, line in each.stdout.lines}
     tenures = client.history("invoices").tenures()
     held = {(each.requested.pid, each.fence): each.ended.action for each in tenures if each.acquired and each.ended}
     assert logged <= held.keys()
@@ -64,11 +64,13 @@ def test_holders_and_tokens_equal_what_killed_processes_logged(
 def test_the_command_prints_sentences_or_json(client: coord.Client, environment: dict[str, str]) -> None:
     with client.lock("invoices\x1b") as guard, client.election("scheduler").lead("first"):
         until(client.processes, "the process key")
-        assert f"first on {socket.gethostname()} (pid {os.getpid()})" in run(environment, "locks")[-1]
-    start, *lines = run(environment, "history", "--grep", "invoices")
-    assert start.startswith("The history begins at revision")
+        locks = run(environment, "locks").stdout.text.splitlines()
+        assert f"first on {socket.gethostname()} (pid {os.getpid()})" in locks[-1]
+    history = run(environment, "history", "--grep", "invoices")
+    assert re.search("^The history begins at revision", history.stderr.text, re.M)
+    lines = history.stdout.text.splitlines()
     assert lines[1].endswith(f"(pid {os.getpid()}) acquired invoices\\x1b [fencing token {guard.fence}]")
-    document = json.loads(run(environment, "history", "scheduler", "-w", "json")[-1])
+    document = json.loads(run(environment, "history", "scheduler", "-w", "json").stdout.text)
     assert [each["action"] for each in document["events"]] == ["requested", "acquired", "released"]
 
 
@@ -80,7 +82,7 @@ def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: d
         command.wait_for("released", 60)
     dated = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \S+"
     expected = rf"{dated}  .* released invoices$" if client.history().has_times else rf" - .* \[arrived {dated}\]$"
-    assert re.search(expected, command.text.splitlines()[-1])
+    assert re.search(expected, command.stdout.text.splitlines()[-1])
 
 
 def test_a_range_that_ends_before_it_begins_is_refused(environment: dict[str, str]) -> None:

@@ -54,6 +54,6 @@ def test_json_and_wrong_words(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "json"
     with elect(server, "-l", name, "-w", "json") as looking:
         looking.wait_for("{")
-        assert json.loads(looking.lines[0][1]) == {"kvs": [], "count": 0}
+        assert json.loads(looking.stdout.lines[0][1]) == {"kvs": [], "count": 0}
     with elect(server, "-l", name, "value") as wrong:
         assert wrong.end() == 2

@@ -45,7 +45,7 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
     name = prefix.decode() + "killed"
     with under_lock(server, name, "a", 60, "--ttl", "3") as holder:
         holder.wait_for("in a")
-        command = int(next(line for _, line in holder.lines if line.startswith("in a")).split()[2])
+        command = int(next(line for _, line in holder.stdout.lines if line.startswith("in a")).split()[2])
         with under_lock(server, name, "b", 0.1, "--ttl", "3") as waiter:
             time.sleep(0.5)
             assert waiter.said("in b") is None
@@ -84,7 +84,7 @@ def test_environment_and_exit_code_of_the_command(server: ServerProcess, prefix:
     )
     with coord(*words) as actor:
         assert actor.end() == 7
-        key, fence = actor.text.split()
+        key, fence = actor.stdout.text.split()
         assert key.startswith(name + "/")
         assert int(fence) > 1
 
@@ -157,7 +157,7 @@ def test_the_command_is_ended_before_the_lease_expires(
         # Its lease lives for four seconds after the last renewal, which was before the kill.
         until(lambda: not processes_under("gone"), "the command to be killed", 4 + 2)
         assert holder.end(20) == 76, holder.text
-        assert not holder.text.endswith("was lost: "), "the message lacks the cause of the loss"
+        assert not holder.stderr.text.endswith("was lost: "), "the message lacks the cause of the loss"
         assert mark.exists(), "the command was not asked to end first"
 
 
@@ -186,7 +186,7 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGTERM)
         assert launcher.end(10) == 128 + signal.SIGTERM
-        assert not alive(int(launcher.text.split()[1]))
+        assert not alive(int(launcher.stdout.text.split()[1]))
 
 
 def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
@@ -202,7 +202,7 @@ def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGINT)
         assert launcher.end(10) == 3
-        background = int(launcher.text.split()[1])
+        background = int(launcher.stdout.text.split()[1])
         assert alive(background)
         os.kill(background, signal.SIGKILL)
 
@@ -252,7 +252,7 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
                 assert "deadlock" not in listed.text
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
                 assert listed.end() == 0, listed.text
-                reported = json.loads(listed.lines[0][1])
+                reported = json.loads(listed.stdout.lines[0][1])
                 assert [each["name"] for each in reported["locks"]] == [one, two]
                 assert [each["holds"] for each in reported["locks"][0]["contenders"]] == [True, False]
                 assert reported["cycles"] == []

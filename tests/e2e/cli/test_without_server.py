@@ -71,6 +71,6 @@ def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
 def test_cluster_start_reports_members_that_die() -> None:
     with coord("cluster", "start", "--size", "1", "--port", str(free_cluster_port())) as actor:
         actor.wait_for("export COORD_ENDPOINTS", 60)
-        os.kill(int(actor.lines[1][1].split()[-1]), signal.SIGKILL)
+        os.kill(int(actor.stdout.lines[1][1].split()[-1]), signal.SIGKILL)
         assert actor.end() == 1
         assert "member m0 was killed by signal 9" in actor.text

@@ -26,7 +26,7 @@ with coord.connect(url) as client:
     try:
         held.put(name + "/data", "old")
     except coord.LockLost as lost:
-        print(f"refused here: {lost.cause}")  # one write, or the warning of the loss may land in the middle
+        print(f"refused here: {lost.cause}")
     late = client.txn().when(*held.proof).put(name + "/data", "old").commit()
     print(f"done there: {late.succeeded}")
 """

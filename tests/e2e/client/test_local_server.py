@@ -123,9 +123,9 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
         first = pid_of(local)
         os.kill(first, signal.SIGKILL)
         until(lambda: local.status().running and pid_of(local) != first, "another server runs")
-        heard = len(holder.lines)
+        heard = len(holder.stdout.lines)
         # Eleven seconds is longer than the TTL. Half of that was too short for startup on a busy machine.
-        until(lambda: len(holder.lines) > heard + 220, "the holder goes on", seconds=60)
+        until(lambda: len(holder.stdout.lines) > heard + 220, "the holder goes on", seconds=60)
         assert holder.running, holder.text
         with python(HOLD) as waiter:
             time.sleep(1.0)

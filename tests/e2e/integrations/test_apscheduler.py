@@ -58,7 +58,7 @@ def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Act
 
 def runs(workers: Actor) -> list[tuple[str, int]]:
     """Return the due time of each run and the process that executed it."""
-    return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.text)]
+    return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.stdout.text)]
 
 
 def until_runs(workers: Actor, more: int, other_than: int = 0) -> None:

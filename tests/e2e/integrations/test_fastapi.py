@@ -74,7 +74,7 @@ def registered_worker(client: coord.Client) -> int:
 
 def runners(uvicorn: Actor) -> list[int]:
     """Return the process ID of the worker for each run of the job."""
-    return [int(number) for number in re.findall(r"ran in (\d+)", uvicorn.text)]
+    return [int(number) for number in re.findall(r"ran in (\d+)", uvicorn.stdout.text)]
 
 
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:

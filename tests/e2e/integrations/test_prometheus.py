@@ -61,7 +61,7 @@ def serving(program: str, server: ServerProcess) -> Iterator[tuple[Actor, str]]:
     """A process and the address that it serves."""
     with python(program, environment={"COORD_ENDPOINTS": server.endpoint}) as actor:
         actor.wait_for("serves")
-        yield actor, actor.text.split()[-1]
+        yield actor, actor.stdout.text.split()[-1]
 
 
 def get(url: str) -> str:

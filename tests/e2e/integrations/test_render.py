@@ -64,13 +64,13 @@ class Instance(Actor):
     """An HTTP server that registers itself and responds with its port."""
 
     def __init__(self, endpoint: str, ttl: int = 20) -> None:
-        super().__init__(sys.executable, "-c", INSTANCE, endpoint, str(ttl), spoken_to=True)
+        super().__init__(sys.executable, "-c", INSTANCE, endpoint, str(ttl), spoken_to=True, stdout_only=True)
 
     @property
     def port(self) -> str:
         """Set once the instance is registered."""
         self.wait_for("port")
-        return re.findall(r"^port (\d+)$", self.text, re.M)[0]
+        return re.findall(r"^port (\d+)$", self.stdout.text, re.M)[0]
 
 
 class Kind(NamedTuple):

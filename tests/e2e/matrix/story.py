@@ -79,7 +79,8 @@ class Cast:
         """Start a process and wait until it is running `role`."""
         played = (self.recipe, role, self.api, self.server.endpoint, self.name)
         words = (sys.executable, "-W", "ignore", "-m", "tests.e2e.matrix.actor", *played)
-        actor = self._stack.enter_context(Actor(*words, environment=self._environment, spoken_to=True))
+        actor = Actor(*words, environment=self._environment, spoken_to=True, stdout_only=True)
+        self._stack.enter_context(actor)
         self.actors.append((role, actor))
         actor.wait_for(PLAYS, START_SECONDS)
         return actor

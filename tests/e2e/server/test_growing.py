@@ -120,7 +120,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
                 assert removed.end() == 0, removed.text
             with coord(*member, "add", second.peer_url) as added:
                 added.wait_for("waiting until it has caught up")
-                [flags] = re.findall("start it with (.*)", added.text)
+                [flags] = re.findall("start it with (.*)", added.stdout.text)
                 second.start(flags=[*FAST, "--name=second", *flags.replace("NAME", "second").split()], wait=False)
                 assert added.end() == 0, added.text
             members = client.members()

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from typing import Self
 
 from tests.support.servers import ROOT
@@ -18,42 +19,86 @@ from tests.support.servers import ROOT
 _ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
 
 
-class Actor:
-    """A process whose output is recorded with timestamps."""
+class Output:
+    """Lines, each with the time at which it arrived."""
 
-    def __init__(self, *words: str, environment: dict[str, str] | None = None, spoken_to: bool = False) -> None:
+    def __init__(self) -> None:
         self.lines: list[tuple[float, str]] = []
+
+    @property
+    def text(self) -> str:
+        return "\n".join(line for _, line in self.lines)
+
+
+class Actor:
+    """A process whose output is recorded with timestamps.
+
+    Parse `stdout`, because a warning may be logged at any time on a busy machine. `lines` and `text` have the lines of
+    both pipes, but a line of one pipe may overtake an earlier line of the other.
+
+    Args:
+        words: The command.
+        environment: Additional environment variables.
+        spoken_to: Whether `tell` will be used.
+        stdout_only: Whether `said` and `wait_for` ignore stderr, where a warning may contain any short word.
+    """
+
+    def __init__(
+        self, *words: str, environment: dict[str, str] | None = None, spoken_to: bool = False, stdout_only: bool = False
+    ) -> None:
+        self.stdout = Output()
+        self.stderr = Output()
+        self._both = Output()
+        self._searched = self.stdout if stdout_only else self._both
         self._news = threading.Condition()
+
+        # An unbuffered `print` writes each argument separately. In a shared pipe, a warning could land between them.
         self._process = subprocess.Popen(
             words,
             stdin=subprocess.PIPE if spoken_to else None,
             stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,  # detached from the user's terminal
             env={**os.environ, **_ENVIRONMENT, **(environment or {})},
         )
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
 
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
+        self._readers = [
+            threading.Thread(target=self._read, args=(self._process.stdout, self.stdout), daemon=True),
+            threading.Thread(target=self._read, args=(self._process.stderr, self.stderr), daemon=True),
+        ]
+        for reader in self._readers:
+            reader.start()
+
+    def _read(self, pipe: Iterable[str], output: Output) -> None:
+        for line in pipe:
             with self._news:
-                self.lines.append((time.monotonic(), line.rstrip("\n")))
+                entry = (time.monotonic(), line.rstrip("\n"))
+                output.lines.append(entry)
+                self._both.lines.append(entry)
                 self._news.notify_all()
+
+    def _finish_reading(self) -> None:
+        """Wait for the end of both pipes, but not indefinitely: an orphaned child may keep them open."""
+        deadline = time.monotonic() + 5
+        for reader in self._readers:
+            reader.join(max(deadline - time.monotonic(), 0))
 
     @property
     def pid(self) -> int:
         return self._process.pid
 
     @property
+    def lines(self) -> list[tuple[float, str]]:
+        return self._both.lines
+
+    @property
     def text(self) -> str:
-        return "\n".join(line for _, line in self.lines)
+        return self._both.text
 
     def said(self, text: str) -> float | None:
         """Return the time at which a line containing `text` arrived, or None."""
-        return next((when for when, line in self.lines if text in line), None)
+        return next((when for when, line in self._searched.lines if text in line), None)
 
     def wait_for(self, text: str, seconds: float = 30.0) -> float:
         """Wait for a line containing `text`, and return the time at which it arrived."""
@@ -82,7 +127,7 @@ class Actor:
             code = self._process.wait(seconds)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"it did not end within {seconds} s, and said:\n{self._aborted()}") from None
-        self._reader.join(5)
+        self._finish_reading()
         return code
 
     def _aborted(self) -> str:
@@ -90,7 +135,7 @@ class Actor:
         if self.running:
             self.signal(signal.SIGCONT)
             self.signal(signal.SIGABRT)
-            self._reader.join(5)
+            self._finish_reading()
         return self.text
 
     @property
@@ -104,8 +149,8 @@ class Actor:
         if self.running:
             self.signal(signal.SIGCONT)
             self.kill()
-        self._reader.join(5)
-        for pipe in (self._process.stdin, self._process.stdout):
+        self._finish_reading()
+        for pipe in (self._process.stdin, self._process.stdout, self._process.stderr):
             if pipe is not None:
                 pipe.close()
 

@@ -44,11 +44,11 @@ class Pick(Story):
 
     def _picked(self, calls: Actor, times: int = 4) -> set[int]:
         """Check that the next picks rotate through the processes."""
-        begun = calls.text.count("asks ")
+        begun = calls.stdout.text.count("asks ")
         for number in range(begun + 1, begun + times + 1):
             calls.tell("go")
             calls.wait_for(f"{number} goes to ")
-        lines = [line for line in calls.text.splitlines() if "goes to here:" in line]
+        lines = [line for line in calls.stdout.text.splitlines() if "goes to here:" in line]
         return {int(line.partition("here:")[2].rstrip(";")) for line in lines[-times:]}
 
     def _only(self, serves: Actor, calls: Actor) -> None:

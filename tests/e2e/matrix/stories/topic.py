@@ -51,7 +51,7 @@ class Topic(Story):
         publishes, reads = self._one_publishes_one_reads(cast)
         cast.restarts_server()
         self._goes_on(publishes, reads)
-        assert reads.text.count("read first") == 1, "nothing is read twice"
+        assert reads.stdout.text.count("read first") == 1, "nothing is read twice"
 
     def cancelled(self, cast: Cast) -> None:
         publishes, reads = self._one_publishes_one_reads(cast)
