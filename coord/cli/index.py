@@ -18,7 +18,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "elect": ("elect:elect", "Campaign in an election, or follow its leaders."),
         "register": ("services:register", "Register an instance of a service."),
         "config": ("config:app", "Read and change a configuration."),
-        "queue": ("queue:app", "Add, inspect and retry the jobs of a queue."),
+        "queue": ("queue:app", "Add, inspect, retry and cancel the jobs of a queue."),
         "jobs": ("jobs:app", "Inspect, pause and trigger periodic jobs."),
         "drain": ("drain:app", "Stop sending requests to an instance or a service."),
         "unlock": ("unlock:unlock", "Break a lock by revoking its holder's lease."),

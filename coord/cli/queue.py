@@ -1,4 +1,4 @@
-"""coord queue: add, inspect and retry the jobs of a queue."""
+"""coord queue: add, inspect, retry and cancel the jobs of a queue."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from coord import Client, Queue
     from coord.types import JobInfo
 
-app = Group(help="Add, inspect and retry the jobs of a queue.")
+app = Group(help="Add, inspect, retry and cancel the jobs of a queue.")
 
 _name_argument = click.argument("name", help="Name of the queue.")
 
