@@ -25,9 +25,6 @@ REST_SILENT: Final = 5.0
 SEARCH_INTERVAL: Final = 0.5
 """Seconds between searches for a member that responds, so that a slow cluster is not flooded with connections."""
 
-CANDIDATE_INTERVAL: Final = 2.0
-"""Seconds before a search tries the same member again. Each try that times out costs that member a new connection."""
-
 
 @dataclass(slots=True)
 class _Rest:
@@ -55,7 +52,6 @@ class Endpoints:
         self._rng = rng
         self._rests = {endpoint: _Rest() for endpoint in endpoints}
         self._candidates = rng.sample(self.all, len(self.all))  # least recently tried first
-        self._next_try = dict.fromkeys(self.all, -math.inf)  # when each may be a candidate again
         self._next_search = -math.inf
         self._switched = (self.all[0], -math.inf)  # the endpoint and the time of the last `switch`
         self._lock = threading.RLock()  # reentrant: a signal handler may make a call while the lock is held
@@ -102,12 +98,12 @@ class Endpoints:
                 self.current = None
 
     def candidate(self, now: float, avoid: Collection[Endpoint]) -> Endpoint | None:
-        """Return an endpoint that might replace a silent one, or None if none is due or the last search was recent."""
+        """Return an endpoint that might replace a silent one, or None if there is none or the last try was recent."""
         with self._lock:
             usable = [
                 endpoint
                 for endpoint in self._candidates
-                if endpoint not in avoid and self._rests[endpoint].until <= now and self._next_try[endpoint] <= now
+                if endpoint not in avoid and self._rests[endpoint].until <= now
             ]
             if now < self._next_search or not usable:
                 return None
@@ -117,14 +113,12 @@ class Endpoints:
             chosen = next((endpoint for endpoint in usable if endpoint == self.current), usable[0])
             others = [endpoint for endpoint in self._candidates if endpoint != chosen]
             self._candidates = [*others, chosen]
-            self._next_try[chosen] = now + CANDIDATE_INTERVAL
             return chosen
 
     def switch(self, endpoint: Endpoint, now: float) -> None:
         """Use a candidate that has responded promptly."""
         self.current = endpoint
         self._switched = (endpoint, now)
-        self._next_try[endpoint] = now
 
     def confirmed(self, now: float) -> bool:
         """Return whether the current endpoint has just responded promptly, so that no search is needed."""

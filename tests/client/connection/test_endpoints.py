@@ -80,13 +80,10 @@ def test_after_a_long_outage_only_a_silent_one_rests_for_more_than_a_second() ->
     assert not known.others(A, 63, avoid={B})
 
 
-def test_searches_try_each_member_once_in_two_seconds_unless_it_has_responded() -> None:
-    known = made()
-    times = [step / 4 for step in range(12)]
-    assert [now for now in times if known.candidate(now, {A})] == [0, 0.5, 2, 2.5]
-
-    known.switch(B, 3)
-    assert known.candidate(3, {A}) == B
+def test_the_only_other_member_is_tried_every_half_second() -> None:
+    known = made(A, B)
+    times = [step / 4 for step in range(8)]
+    assert [now for now in times if known.candidate(now, {A})] == [0, 0.5, 1, 1.5]
 
 
 def test_many_calls_that_fail_together_are_one_failure() -> None:
