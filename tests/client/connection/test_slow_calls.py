@@ -36,8 +36,8 @@ class Member:
         self._heard = self.now
         self._pending: list[tuple[float, UnaryCall]] = []
 
-    def call(self, seconds: float, *, writes: bool) -> None:
-        """Make a call whose response takes `seconds`."""
+    def call(self, seconds: float, *, writes: bool, times_out: bool = False) -> None:
+        """Make a call that takes `seconds`, until its response or its timeout."""
         self.sent.clear()
         self.searches.clear()
         self._began = self.now
@@ -50,7 +50,8 @@ class Member:
         pool: Any = self._pool
         failover = Failover(core, attempts, lambda _: pool)
         failover._wait(stand_in, math.inf, leaves=True, leader_check=() if writes else None)
-        pool.used = self.now
+        if not times_out:
+            pool.used = self.now
 
     def wait(self, pause_at: float) -> bytes | None:
         self.now = min(pause_at, self._ends)
@@ -92,6 +93,16 @@ def test_one_check_finds_a_silent_member_after_half_a_second(member: Member, wri
 
     assert member.searches[0] == 0.5
     assert member.sent == [(kind, 0.25)]
+
+
+@pytest.mark.parametrize("writes", [True, False])
+def test_a_check_without_a_response_counts_for_calls_of_the_other_kind(member: Member, writes: bool) -> None:
+    member.delay = math.inf
+    member.call(0.6, writes=writes, times_out=True)
+
+    member.call(1, writes=not writes)
+    assert not member.sent
+    assert member.searches
 
 
 def test_a_check_without_a_response_is_not_taken_for_overload(member: Member) -> None:
