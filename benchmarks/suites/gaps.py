@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -18,7 +18,7 @@ from benchmarks.measuring import SERVERS, Figure, Run, Sample
 from benchmarks.programs import etcd_version
 from coord.errors import CoordError
 from coord.testing.proxy import Link, Proxy
-from tests.support.servers import LastingThread, ServerProcess, leader_of
+from tests.support.servers import ServerProcess, leader_of
 from tests.support.waiting import until
 
 WORKLOADS: Final = ("reads", "locks", "jobs", "config")
@@ -41,28 +41,14 @@ SOCKET: Final = "localhost:0"
 
 def measure(run: Run) -> None:
     run.versions["etcd"] = etcd_version()
+    faults = [(role, fault) for role in FAULTS for fault in FAULTS[role]]
+
+    # One at a time: on two slow cores, four clusters with their workloads delay each other until leaders change.
     for _ in range(run.round_count(3)):
-        for server, role in itertools.product(SERVERS, FAULTS):
-            with run.progress(f"{server}, {role}"):
-                measure_faults(run, server, role)
-
-
-def measure_faults(run: Run, server: str, role: str) -> None:
-    """Inject each fault into a cluster of its own. They mostly wait, so they run at the same time."""
-    samples: dict[str, Sample] = {}
-    started = threading.Barrier(len(FAULTS[role]), timeout=TIMEOUT)  # starting a cluster would slow down the others
-
-    def scenario(fault: str) -> None:
-        with run.attempt(f"{server}, {role} {fault}"):
-            samples[fault] = gaps(SERVERS[server], role, fault, started.wait)
-
-    threads = [LastingThread(target=scenario, args=(fault,)) for fault in FAULTS[role]]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    for fault in FAULTS[role]:
-        run.record(f"{server}, {role} {fault}", samples.get(fault, {}))
+        for server, (role, fault) in itertools.product(SERVERS, faults):
+            subject = f"{server}, {role} {fault}"
+            with run.progress(subject), run.attempt(subject):
+                run.record(subject, gaps(SERVERS[server], role, fault))
 
 
 @dataclass
@@ -160,7 +146,7 @@ class Application:
         return max(later - earlier for earlier, later in itertools.pairwise(self.successes) if later > since)
 
 
-def gaps(kind: str, role: str, fault: str, wait_for_others: Callable[[], object]) -> Sample:
+def gaps(kind: str, role: str, fault: str) -> Sample:
     stop = threading.Event()
     with (
         cluster(kind, proxied=fault == "cut off") as members,
@@ -176,12 +162,10 @@ def gaps(kind: str, role: str, fault: str, wait_for_others: Callable[[], object]
                 Application(endpoints, member, workload, api, stop)
                 for workload, api in itertools.product(WORKLOADS, ("blocking", "asyncio"))
             ]
-            wait_for_others()
             work = [pool.submit(each.run) for each in applications]
             work.append(pool.submit(change_config, next(each for each in members if each is not victim), stop))
             holders = [pool.submit(hold_lock, endpoints, f"held{number}", stop) for number in range(HELD_LOCKS)]
             until(lambda: all(len(each.successes) > 3 for each in applications), "the workloads start", TIMEOUT)
-            wait_for_others()
             if leader_of(list(members)) is not leader:
                 raise RuntimeError("the leader changed before the fault")
             injected = time.monotonic()
