@@ -23,6 +23,8 @@ from coord.server.config import flags
 from coord.server.config.file import from_file
 from tests.cli.test_main import run
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = ("a=a.test", "b=192.0.2.2:3379", "c=[2001:db8::3]")
 UNREACHABLE = ("a=127.0.0.1:1", "b=127.0.0.1:11", "c=127.0.0.1:21")
 REMOVE = "remove-member prod c --command-timeout=0.05"

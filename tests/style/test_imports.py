@@ -90,6 +90,7 @@ def test_import_says_nothing():
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
+@pytest.mark.slow
 def test_no_dead_test_helper():
     """Every helper module in tests is imported by some test module."""
     wanted = {name for source in python_files() for _, name in imported(source)}

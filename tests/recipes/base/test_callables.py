@@ -17,6 +17,8 @@ import coord
 from coord.errors import UsageError
 from tests.support.any_client import KINDS, any_client
 
+pytestmark = pytest.mark.slow
+
 
 async def work(*_: object) -> None:
     raise AssertionError("nobody awaits it")

@@ -24,6 +24,8 @@ from coord.recipes.config.sources import Layers, read_layers, schema_with_defaul
 from tests.recipes.config.models import Db, Everything, Level, Model, Typed, built
 from tests.recipes.config.test_schema import Tree
 
+pytestmark = pytest.mark.slow
+
 
 class Lenient(Enum):
     ON = "on"
