@@ -20,7 +20,7 @@ from coord import aio
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.servings import Serving, open_servings
 from coord._core.waiting import Mailbox
-from coord.errors import ClosedError, PermissionDenied
+from coord.errors import AuthenticationFailed, ClosedError, PermissionDenied
 from coord.types import BackgroundFailure, Permission
 
 logger = logging.getLogger("coord.ready")
@@ -29,11 +29,16 @@ WAIT_SECONDS: Final = 0.5
 """How long the first probe waits for the startup. Kubernetes gives a probe one second by default."""
 
 POLL_SECONDS: Final = 0.01
-REQUEST_SECONDS: Final = 5.0
-FIRST_RETRY_SECONDS: Final = 0.25
 
+REQUEST_SECONDS: Final = 30.0
+"""etcd finishes the slow hash of an abandoned login, so workers that gave up early would keep it overloaded."""
+
+FIRST_RETRY_SECONDS: Final = 0.25
 LONGEST_RETRY_SECONDS: Final = 5.0
-"""Each attempt with a wrong password costs the server a slow hash."""
+FIRST_LOGIN_RETRY_SECONDS: Final = 1.0
+
+LONGEST_LOGIN_RETRY_SECONDS: Final = 60.0
+"""A wrong password costs the server a slow hash. At 5 seconds, 50 misconfigured workers would occupy a core."""
 
 
 class Readiness:
@@ -54,7 +59,10 @@ class Readiness:
     async def confirm_access(self, service: str | None = None, layout: Any = "coord") -> None:
         """Send a request until it succeeds, or the client is closed. With a `service`, it reads the service's keys."""
         logged: type[Exception] | None = None
+        failed_logins = 0  # counted from the first refusal, so that an earlier outage does not lengthen the pauses
+
         for attempt in itertools.count(1):
+            delay = exponential_delay(attempt, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
             try:
                 if service:
                     await _result(self.client.instances(service, layout=layout, timeout=REQUEST_SECONDS))
@@ -66,11 +74,15 @@ class Readiness:
                 if type(error) is not logged:  # a series of equal errors is logged once
                     logged = type(error)
                     logger.warning("the application is not ready: %s", error)
+
+                # After a refusal, other errors count too: logins time out on a server that they have overloaded.
+                if failed_logins or isinstance(error, AuthenticationFailed):
+                    failed_logins += 1
+                    delay = exponential_delay(failed_logins, FIRST_LOGIN_RETRY_SECONDS, LONGEST_LOGIN_RETRY_SECONDS)
             else:
                 self._has_access = True
                 return
 
-            delay = exponential_delay(attempt, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
             await self._sleep(jittered(delay))
 
     async def _check_namespace(self) -> None:

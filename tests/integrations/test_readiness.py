@@ -171,6 +171,21 @@ def a_wrong_password(site: Site) -> None:
     site.assert_refused(site.start(password="wrong"))
 
 
+def a_password_that_stays_wrong(site: Site) -> None:
+    pauses: list[float] = []
+    sleep = _readiness.Readiness._sleep
+
+    async def record_and_skip(readiness: _readiness.Readiness, seconds: float) -> None:
+        pauses.append(seconds)
+        await sleep(readiness, 0.01)
+
+    site.monkeypatch.setattr(_readiness.Readiness, "_sleep", record_and_skip)
+    site.start(service=None, password="wrong").get("/another-page")
+
+    until(lambda: len(pauses) >= 7, "seven logins are refused")
+    assert pauses[6] >= 30  # each one costs the server a slow hash
+
+
 def a_forbidden_namespace(site: Site) -> None:
     site.be_impatient()
     site.assert_refused(site.start(address=":1", namespace="other/"))
@@ -281,6 +296,7 @@ def leaving(site: Site) -> None:
         a_failing_health_check,
         a_wrong_password_that_becomes_right,
         a_wrong_password,
+        a_password_that_stays_wrong,
         a_forbidden_namespace,
         a_user_with_few_keys_and_no_service,
         a_refused_first_registration,
