@@ -714,7 +714,8 @@ def serving(
         service: Name of the service.
         address: The address to advertise.
         drain: The delay in seconds between deregistration and server shutdown.
-        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check. `timeout` has no effect.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check. `timeout` is accepted but
+            has no effect: no caller waits for the registration, which is retried for as long as an outage lasts.
 
     Raises:
         UsageError: If an argument is invalid.

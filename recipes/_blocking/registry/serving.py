@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from math import inf
 from typing import Any, Self, Unpack
 
@@ -15,7 +15,7 @@ from coord._core.model import KeyValue
 from coord._core.servings import open_servings
 from coord._core.signals import BeforeSigterm
 from coord._core.waiting import in_thread
-from coord.errors import ClosedError, CoordError, RequestRefused, UsageError
+from coord.errors import CallTimeout, ClosedError, CoordError, RequestRefused, UsageError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.recipe import Background, RecipeClient
@@ -69,7 +69,8 @@ class Serving(Checked):
         service: Name of the service.
         address: The address to advertise.
         drain: The delay in seconds between deregistration and server shutdown.
-        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check. `timeout` has no effect.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check. `timeout` is accepted but
+            has no effect: no caller waits for the registration, which is retried for as long as an outage lasts.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -230,7 +231,6 @@ class Serving(Checked):
             served_address(self._address)  # raises if the previous worker left because of a second port
 
             options: Any = {"id": id_of_address(address, layout), **self._options}
-            options["timeout"] = None  # no caller waits, and a timeout during an outage would end the task
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True  # the key must outlive this worker until another has taken over
             # A shared ID is logged as a mistake only if the label has it. Leave out the default ID, which servers
@@ -239,7 +239,8 @@ class Serving(Checked):
             if takes_over:
                 registration._inherit_health(backend)
 
-            with registration:
+            try:
+                self._open_registration(backend, registration)
                 self._registration = registration
                 self._started = True
                 try:
@@ -249,6 +250,20 @@ class Serving(Checked):
                 except BaseException:  # normally because the task was stopped
                     self._hand_over(lock, registration._declared)
                     raise
+            finally:
+                registration.close()
+
+    def _open_registration(self, backend: Backend, registration: Registration) -> None:
+        """Open the registration, and wait until it is stored or the task is stopped, however long an outage lasts."""
+        registration._start(scoped=True)
+
+        # Stopping a thread interrupts only the waits on its own backend. One long wait on the client's would make
+        # `close` and SIGTERM hang until the server is back.
+        while True:
+            with suppress(CallTimeout):
+                registration.settle(timeout=POLL_SECONDS)
+                return
+            run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
 
     def _watch_ports(self, backend: Backend) -> None:
         """Run until stopped. Raise `UsageError` if a second port appears, because the first may be a metrics port."""

@@ -20,7 +20,7 @@ from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry import listening
 from coord.recipes.registry.instance import parse_instance
 from coord.testing.server import FaultyServer
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 def listen_on(monkeypatch, *addresses):
@@ -240,6 +240,22 @@ def test_a_timeout_does_not_end_the_attempts_to_register(port):
 
         until(lambda: server.direct.instances("orders") or client.failures, "the first write has ended")
         assert not client.failures
+
+
+def test_an_outage_before_the_first_write_does_not_prevent_closing(port: None) -> None:
+    with FaultyServer() as server, coord.connect(server.url) as client:
+        serving = client.serving("orders", "127.0.0.1:80", drain=0)
+        closing = threading.Thread(target=serving.close)
+        handler = signal.getsignal(signal.SIGTERM)
+
+        with server.partition():
+            serving.open()
+            signal.signal(signal.SIGTERM, handler)  # another thread cannot restore it
+            until(lambda: client._backend.keeper.declarations, "it waits for its first write")
+
+            closing.start()
+            closing.join(PATIENCE)
+            assert not closing.is_alive()
 
 
 def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
