@@ -22,6 +22,7 @@ from coord.errors import CallTimeout, PermissionDenied, QueueEmpty, SpaceExceede
 from coord.ops import Txn
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.batch import Batcher
+from coord.recipes.queue.taking.consumer import Consumer
 from coord.recipes.queue.taking.settlement import Settlement, settle
 from coord.recipes.queue.workers import attempt, dispatch
 from tests.support.waiting import PATIENCE, in_thread, until
@@ -580,6 +581,36 @@ def test_an_acknowledgement_is_retried_until_the_grace_period_ends(
     assert worker.stop(timeout=PATIENCE)
     until(lambda: not mail.in_progress(), "the job is no longer held")
     assert mail.depth().total == (not recovers)
+
+
+def test_a_claim_in_flight_does_not_prolong_the_grace_period(
+    client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claim_sent = threading.Event()
+    claim_ended = threading.Event()
+
+    async def unanswered_claim(*args: object) -> None:
+        claim_sent.set()
+        claim_ended.wait()  # a stop does not interrupt a blocking request
+        raise CallTimeout("the server did not respond")
+
+    async def unanswered_ack(*args: object) -> None:
+        threading.Event().wait(0.01)
+        raise CallTimeout("the server did not respond")
+
+    def start_outage(job: object) -> None:
+        monkeypatch.setattr(Consumer, "_take_with", unanswered_claim)
+        monkeypatch.setattr(dispatch, "settle", unanswered_ack)
+
+    mail = client.queue("mail")
+    mail.put("x")
+    worker = mail.consume(start_outage, grace=0).start()
+    try:
+        assert claim_sent.wait(PATIENCE)
+        worker.stop(timeout=0)
+        until(lambda: not mail.in_progress(), "the worker has given up the acknowledgement")
+    finally:
+        claim_ended.set()
 
 
 def test_a_failure_that_a_full_store_refuses_does_not_affect_acknowledgements(
