@@ -7,6 +7,8 @@ import os
 import random
 import re
 import socket
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack
 
@@ -72,6 +74,18 @@ def test_the_command_prints_sentences_or_json(client: coord.Client, environment:
     assert lines[1].endswith(f"(pid {os.getpid()}) acquired invoices\\x1b [fencing token {guard.fence}]")
     document = json.loads(run(environment, "history", "scheduler", "-w", "json").stdout.text)
     assert [each["action"] for each in document["events"]] == ["requested", "acquired", "released"]
+
+
+def test_the_start_of_the_history_is_printed_before_its_events(
+    client: coord.Client, environment: dict[str, str]
+) -> None:
+    with client.lock("invoices"):
+        pass
+
+    # The notice goes to stderr and the events to stdout, so only a shared pipe shows their order.
+    command = [sys.executable, "-u", "-m", "coord.cli.main", "history", "--grep", "invoices"]
+    output = subprocess.check_output(command, stderr=subprocess.STDOUT, env=os.environ | environment, text=True)
+    assert output.index("The history begins at revision") < output.index("requested invoices")
 
 
 def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: dict[str, str]) -> None:

@@ -24,8 +24,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-RELEASES = {"1.0.0": "0fc3def2", "1.1.0": "3b390cb3", "1.2.0": "72068abc"}  # oldest first
-PREVIOUS_RELEASE = list(RELEASES)[-1]
+RELEASES = {"1.0.0": "0fc3def2", "1.1.0": "3b390cb3", "1.2.0": "72068abc"}
 PREVIOUS_FORMAT = "ec6ae190"  # has data version 3
 
 
@@ -149,8 +148,9 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
 
 @pytest.mark.slow
 @pytest.mark.real_etcd
-def test_clients_of_both_releases_share_locks_and_a_queue_on_etcd(tmp_path: Path) -> None:
-    extract(RELEASES[PREVIOUS_RELEASE], tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_clients_of_both_releases_share_locks_and_a_queue_on_etcd(release: str, tmp_path: Path) -> None:
+    extract(RELEASES[release], tmp_path)
     with make_server(ETCD) as server, mixed_clients(tmp_path, [server.start()]) as wait_for_progress:
         wait_for_progress()
         server.restart()
