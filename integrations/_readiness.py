@@ -62,7 +62,6 @@ class Readiness:
         failed_logins = 0  # counted from the first refusal, so that an earlier outage does not lengthen the pauses
 
         for attempt in itertools.count(1):
-            delay = exponential_delay(attempt, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
             try:
                 if service:
                     await _result(self.client.instances(service, layout=layout, timeout=REQUEST_SECONDS))
@@ -78,11 +77,14 @@ class Readiness:
                 # After a refusal, other errors count too: logins time out on a server that they have overloaded.
                 if failed_logins or isinstance(error, AuthenticationFailed):
                     failed_logins += 1
-                    delay = exponential_delay(failed_logins, FIRST_LOGIN_RETRY_SECONDS, LONGEST_LOGIN_RETRY_SECONDS)
             else:
                 self._has_access = True
                 return
 
+            if failed_logins:
+                delay = exponential_delay(failed_logins, FIRST_LOGIN_RETRY_SECONDS, LONGEST_LOGIN_RETRY_SECONDS)
+            else:
+                delay = exponential_delay(attempt, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
             await self._sleep(jittered(delay))
 
     async def _check_namespace(self) -> None:
