@@ -43,7 +43,7 @@ def measure(run: Run) -> None:
     run.versions["etcd"] = etcd_version()
     faults = [(role, fault) for role in FAULTS for fault in FAULTS[role]]
 
-    # One at a time: on two slow cores, four clusters with their workloads delay each other until leaders change.
+    # Run one cluster at a time. Concurrent clusters overload a small machine, which causes unintended elections.
     for _ in range(run.round_count(3)):
         for server, (role, fault) in itertools.product(SERVERS, faults):
             subject = f"{server}, {role} {fault}"

@@ -100,8 +100,8 @@ def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
     global _celery_child_is_exiting
     _celery_child_is_exiting = True
 
-    # Daemon threads count too, because Celery joins no thread, and all of them run for up to a second longer.
-    # The thread of a periodic job counts, because the pool could not replace this child while `shutdown` awaited a run.
+    # Celery does not join threads, so any thread, even a daemon, may keep using its locks for up to a second.
+    # Periodic jobs also prevent `shutdown`: it would wait for their runs, and delay the replacement of this child.
     others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
     if all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
         shutdown()

@@ -127,7 +127,7 @@ class SharedCheck:
         if latest.call.answer is not None:
             self._answered = latest
 
-        # Other threads run while this one sends. The placeholder keeps them from finding the check due too.
+        # Store a placeholder first, so that other threads do not send a duplicate check while `send` is running.
         self._latest = _Request(instant, UnaryCall())
         self._latest = _Request(instant, send())
 
