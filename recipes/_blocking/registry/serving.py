@@ -263,7 +263,10 @@ class Serving(Checked):
             with suppress(CallTimeout):
                 registration.settle(timeout=POLL_SECONDS)
                 return
-            run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
+
+            # This only raises if the task was stopped. During a real pause, the key could be stored unnoticed, and a
+            # stop would then delete it instead of handing it over.
+            run_blocking(backend.sleep(until=backend.now()))
 
     def _watch_ports(self, backend: Backend) -> None:
         """Run until stopped. Raise `UsageError` if a second port appears, because the first may be a metrics port."""
