@@ -71,7 +71,7 @@ def is_exiting() -> bool:
 def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
     """Make sure that `shutdown` also runs in a worker of multiprocessing or Celery, which skips `atexit` handlers.
 
-    A Celery child that exits while other threads are running calls only `withdraw_declarations`.
+    A Celery child in which other code may still use locks calls only `withdraw_declarations`.
     """
     global _hooked_worker
     util = sys.modules.get("multiprocessing.util")
@@ -89,11 +89,18 @@ def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
 
     # The children of Celery's pool skip even the finalizers: they send this signal, and then call `os._exit`.
     if signals := sys.modules.get("celery.signals"):
-        signals.worker_process_shutdown.connect(lambda **_: _shutdown_celery_child(withdraw_declarations), weak=False)
+        signal = signals.worker_process_shutdown
+
+        def on_exit(**_: object) -> None:
+            # Celery calls the receivers in the order in which they were connected.
+            _key, last_receiver = signal.receivers[-1]
+            _shutdown_celery_child(withdraw_declarations, is_last_handler=last_receiver is on_exit)
+
+        signal.connect(on_exit, weak=False)
 
 
-def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
-    """Run `shutdown`, unless that could take a lock from a running thread.
+def _shutdown_celery_child(withdraw_declarations: Callable[[], None], *, is_last_handler: bool) -> None:
+    """Run `shutdown`, unless that could take a lock from a running thread or from a later handler of the signal.
 
     In that case, only withdraw the declarations. The leases then have to expire.
     """
@@ -103,7 +110,7 @@ def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
     # Celery does not join threads, so any thread, even a daemon, may keep using its locks for up to a second.
     # Periodic jobs also prevent `shutdown`: it would wait for their runs, and delay the replacement of this child.
     others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
-    if all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
+    if is_last_handler and all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
         shutdown()
     else:
         withdraw_declarations()

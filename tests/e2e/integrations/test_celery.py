@@ -100,7 +100,7 @@ opened = []
 def keep(name):
     opened.append(coord.config(f"/{{name}}/", defaults={{"level": 0}}).open())
     opened.append(coord.register(name, "127.0.0.1:1", ttl=300).open())
-    coord.lock(name, ttl=300).acquire()
+    held = coord.lock(name, ttl=300).acquire()
     while not opened[0].status().processes:
         time.sleep(0.05)
     running = threading.Event()
@@ -114,6 +114,8 @@ def keep(name):
     if name == "periodic":
         coord.every(1, name=name).start(work)
         running.wait()
+    if name == "handler":
+        signals.worker_process_shutdown.connect(lambda **_: held.put("state", "saved"), weak=False)
     print(f"{{name}} is kept by {{os.getpid()}}.", flush=True)
 """
 
@@ -264,9 +266,9 @@ def has_exited(pid: str) -> bool:
 
 
 def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -> None:
-    """Its locks remain if another thread, which might be using them, is still running."""
+    """Its locks remain if another thread or a later exit handler might be using them."""
     worker = shop.worker("--max-tasks-per-child=1")
-    for name in ("alone", "threaded", "periodic"):
+    for name in ("alone", "threaded", "periodic", "handler"):
         shop.send("keep", name)
         worker.wait_for(f"{name} is kept by ")
         pid = worker.text.partition(f"{name} is kept by ")[2].partition(".")[0]
@@ -275,3 +277,5 @@ def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -
         assert not client.config(f"/{name}/").status().processes
         assert not client.instances(name)
         assert client.lock(name).locked() == (name != "alone")
+
+    assert client.get("state") is not None
