@@ -76,11 +76,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the tests that need an etcd binary, which `make test` excludes, and expand the markers of pytest.ini."""
+    """Mark the tests that `make test` excludes because of their server, and expand the markers of pytest.ini."""
     for item in items:
         kind = item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
         if str(kind).startswith(ETCD) or "etcdctl" in item.fixturenames:
             item.add_marker(pytest.mark.real_etcd)
+        if item.nodeid.startswith("tests/conformance/") and "fresh_server" in item.fixturenames:
+            item.add_marker(pytest.mark.slow)  # each start of a server costs as much as a hundred other tests
+
         if item.get_closest_marker("drops_guards"):
             item.add_marker(pytest.mark.filterwarnings("ignore:.* is released, because:RuntimeWarning"))
         if item.get_closest_marker("real_time"):

@@ -33,6 +33,7 @@ def looks_like_json(value):
     return isinstance(value, str) and json_or_text(value) != value
 
 
+@pytest.mark.slow
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(document=st.dictionaries(NAMES, VALUES, min_size=1), suffix=st.sampled_from(["yaml", "json", "toml"]))
 @example(document={"routes": [{"z": 1, "a": None}], "a\x85": {}, "b": None, "c": {"/z": 1, "a": 2}}, suffix="yaml")
