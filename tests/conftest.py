@@ -7,7 +7,7 @@ import itertools
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 
 import pytest
 from hypothesis import settings
@@ -98,10 +98,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         os.environ.pop("COORD_PROCESS_KEY", None)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Exclude the test modules from garbage collection, which many tests run in loops."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()  # it would take a fifth of the time that the imports need
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
 
 
 def make_server(kind: str, **options: object) -> ServerProcess:
