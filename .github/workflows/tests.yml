@@ -18,10 +18,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make test
-      - name: Test durability, forks, exits and the local server with real processes
-        run: >-
-          .venv/bin/python -m pytest -n4 -m "not slow" tests/e2e/server/test_durability.py
-          tests/e2e/client/test_{exit,fork_recipes,frozen_holder,local_server}.py
+      - run: .venv/bin/nox -s processes
 
   # Every recipe under simulated faults, the conformance suite on a real etcd, and the slow tests that need only Python.
   faults-and-etcd:
