@@ -151,7 +151,7 @@ def play(stage: Stage) -> None:
         raise SystemExit("the demo failed: two workers held the lock at the same time, or one failed")
     print("     -> six turns with no overlap; the fencing token increased with each holder.")
 
-    stage.tell("2. The holder is killed with kill -9. Its lease expires, and the next waiter gets the lock.")
+    stage.tell("2. The holder is killed with kill -9. Its lease ends, and the next waiter gets the lock.")
     holder = stage.actor("sleeper", "dora")
     stage.wait_for("dora enters")
     stage.actor("worker", "emil", "1")
@@ -160,7 +160,8 @@ def play(stage: Stage) -> None:
     holder.kill()
     print(f"  {killed - _START:5.1f} s  dora is killed", flush=True)
     passed = stage.wait_for("emil enters", since=killed, timeout=TTL + 10)
-    print(f"     -> emil acquired the lock {passed - killed:.1f} s later; the TTL is {TTL} s.")
+    print(f"     -> emil acquired the lock {passed - killed:.1f} s later.")
+    print(f"        A local server on Linux notices the crash; other servers wait for the TTL, here {TTL} s.")
     stage.wait_for("emil leaves", since=killed)
 
     stage.tell("3. A service registers and is discovered; one instance exits cleanly, the other is killed.")
