@@ -37,6 +37,7 @@ REPEATED = {
     "They rely on leases or waits of one to three seconds.": (
         "Test*Lease* TestCtlV3Elect TestCtlV3Lock* TestWatch TestGrpcProxyAutoSync"
     ),
+    "They allow a watch a delay of 150 ms while ten clients read the whole store.": "TestWatchDelayFor*",
 }
 """Tests that are repeated once if they fail, since a busy machine can cause that. Maps reasons to name patterns."""
 

@@ -83,7 +83,8 @@ Where releases of etcd differ, the server behaves like the newest one.
 ## etcd's own tests
 
 `python -m tests.e2e.etcd_suites --all` runs etcd 3.7's `common` and `e2e` suites against this server. At the last
-count, 81 of 82 and 163 of 180 tests passed. Some have tight time limits and need an idle machine.
+count, 81 of 82 and 163 of 180 tests passed. Some have tight time limits and need an idle machine;
+on two slow cores, `TestWatchDelayForEvent` sometimes exceeds its 150 ms even then.
 `TestCtlV3ConsistentMemberList` fails intermittently, when `etcdctl` gets no response between three rapid restarts of
 the server. These tests always fail:
 
