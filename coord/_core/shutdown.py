@@ -71,7 +71,7 @@ def is_exiting() -> bool:
 def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
     """Make sure that `shutdown` also runs in a worker of multiprocessing or Celery, which skips `atexit` handlers.
 
-    A Celery child in which other code may still use locks calls only `withdraw_declarations`.
+    A Celery child that exits while other threads are running calls only `withdraw_declarations`.
     """
     global _hooked_worker
     util = sys.modules.get("multiprocessing.util")
@@ -88,19 +88,21 @@ def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
     util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
 
     # The children of Celery's pool skip even the finalizers: they send this signal, and then call `os._exit`.
+    # Wrap `send`, because a receiver would run before the application's later ones, which may still use their locks.
     if signals := sys.modules.get("celery.signals"):
-        signal = signals.worker_process_shutdown
+        send = signals.worker_process_shutdown.send
 
-        def on_exit(**_: object) -> None:
-            # Celery calls the receivers in the order in which they were connected.
-            _key, last_receiver = signal.receivers[-1]
-            _shutdown_celery_child(withdraw_declarations, is_last_handler=last_receiver is on_exit)
+        def send_and_shut_down(*arguments: object, **options: object) -> object:
+            try:
+                return send(*arguments, **options)
+            finally:
+                _shutdown_celery_child(withdraw_declarations)
 
-        signal.connect(on_exit, weak=False)
+        signals.worker_process_shutdown.send = send_and_shut_down
 
 
-def _shutdown_celery_child(withdraw_declarations: Callable[[], None], *, is_last_handler: bool) -> None:
-    """Run `shutdown`, unless that could take a lock from a running thread or from a later handler of the signal.
+def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:
+    """Run `shutdown`, unless that could take a lock from a running thread.
 
     In that case, only withdraw the declarations. The leases then have to expire.
     """
@@ -110,7 +112,7 @@ def _shutdown_celery_child(withdraw_declarations: Callable[[], None], *, is_last
     # Celery does not join threads, so any thread, even a daemon, may keep using its locks for up to a second.
     # Periodic jobs also prevent `shutdown`: it would wait for their runs, and delay the replacement of this child.
     others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
-    if is_last_handler and all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
+    if all(thread.name.startswith(_INTERNAL_THREADS) for thread in others):
         shutdown()
     else:
         withdraw_declarations()

@@ -109,13 +109,16 @@ def keep(name):
         running.set()
         time.sleep(300)
 
+    def save(**_):
+        held.put("instances at exit", str(len(coord.instances(name))))
+
     if name == "threaded":
         threading.Thread(target=work, daemon=True).start()
     if name == "periodic":
         coord.every(1, name=name).start(work)
         running.wait()
     if name == "handler":
-        signals.worker_process_shutdown.connect(lambda **_: held.put("state", "saved"), weak=False)
+        signals.worker_process_shutdown.connect(save, weak=False)
     print(f"{{name}} is kept by {{os.getpid()}}.", flush=True)
 """
 
@@ -266,7 +269,7 @@ def has_exited(pid: str) -> bool:
 
 
 def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -> None:
-    """Its locks remain if another thread or a later exit handler might be using them."""
+    """It does so after the application's exit handlers. Its locks remain if another thread might be using them."""
     worker = shop.worker("--max-tasks-per-child=1")
     for name in ("alone", "threaded", "periodic", "handler"):
         shop.send("keep", name)
@@ -276,6 +279,8 @@ def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -
 
         assert not client.config(f"/{name}/").status().processes
         assert not client.instances(name)
-        assert client.lock(name).locked() == (name != "alone")
+        assert client.lock(name).locked() == (name in ("threaded", "periodic"))
 
-    assert client.get("state") is not None
+    saved = client.get("instances at exit")
+    assert saved is not None
+    assert saved.value == b"1"
