@@ -61,7 +61,7 @@ def shutdown() -> None:
 
 
 def is_exiting() -> bool:
-    """Return whether the interpreter, or this worker of multiprocessing or Celery, is running its exit handlers."""
+    """Return whether the interpreter or a multiprocessing worker runs its exit handlers, or a Celery child coord's."""
     util = sys.modules.get("multiprocessing.util")  # slow to import, and only relevant if it is already in use
     if _celery_child_is_exiting or not threading.main_thread().is_alive():
         return True
@@ -88,17 +88,16 @@ def hook_worker_exit(withdraw_declarations: Callable[[], None]) -> None:
     util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
 
     # The children of Celery's pool skip even the finalizers: they send this signal, and then call `os._exit`.
-    # Wrap `send`, because a receiver would run before the application's later ones, which may still use their locks.
     if signals := sys.modules.get("celery.signals"):
-        send = signals.worker_process_shutdown.send
+        signal = signals.worker_process_shutdown
+        send = signal.send
 
-        def send_and_shut_down(*arguments: object, **options: object) -> object:
-            try:
-                return send(*arguments, **options)
-            finally:
-                _shutdown_celery_child(withdraw_declarations)
+        # Receivers run in the order in which they were connected, and the application's may still use their locks.
+        def connect_last_and_send(*arguments: object, **options: object) -> object:
+            signal.connect(lambda **_: _shutdown_celery_child(withdraw_declarations), weak=False)
+            return send(*arguments, **options)
 
-        signals.worker_process_shutdown.send = send_and_shut_down
+        signal.send = connect_last_and_send
 
 
 def _shutdown_celery_child(withdraw_declarations: Callable[[], None]) -> None:

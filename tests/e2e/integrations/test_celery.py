@@ -110,15 +110,14 @@ def keep(name):
         time.sleep(300)
 
     def save(**_):
-        held.put("instances at exit", str(len(coord.instances(name))))
+        held.put(f"{{name}} at exit", str(len(coord.instances(name))))
 
+    signals.worker_process_shutdown.connect(save, weak=False)
     if name == "threaded":
         threading.Thread(target=work, daemon=True).start()
     if name == "periodic":
         coord.every(1, name=name).start(work)
         running.wait()
-    if name == "handler":
-        signals.worker_process_shutdown.connect(save, weak=False)
     print(f"{{name}} is kept by {{os.getpid()}}.", flush=True)
 """
 
@@ -271,7 +270,7 @@ def has_exited(pid: str) -> bool:
 def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -> None:
     """It does so after the application's exit handlers. Its locks remain if another thread might be using them."""
     worker = shop.worker("--max-tasks-per-child=1")
-    for name in ("alone", "threaded", "periodic", "handler"):
+    for name in ("alone", "threaded", "periodic"):
         shop.send("keep", name)
         worker.wait_for(f"{name} is kept by ")
         pid = worker.text.partition(f"{name} is kept by ")[2].partition(".")[0]
@@ -279,8 +278,8 @@ def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -
 
         assert not client.config(f"/{name}/").status().processes
         assert not client.instances(name)
-        assert client.lock(name).locked() == (name in ("threaded", "periodic"))
+        assert client.lock(name).locked() == (name != "alone")
 
-    saved = client.get("instances at exit")
-    assert saved is not None
-    assert saved.value == b"1"
+        saved = client.get(f"{name} at exit")
+        assert saved is not None, "the handler no longer held its lock"
+        assert saved.value == b"1", "the handler was no longer registered"
