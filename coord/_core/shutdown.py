@@ -61,7 +61,10 @@ def shutdown() -> None:
 
 
 def is_exiting() -> bool:
-    """Return whether the interpreter or a multiprocessing worker runs its exit handlers, or a Celery child coord's."""
+    """Return whether the interpreter, or this worker of multiprocessing, is running its exit handlers.
+
+    In a Celery child, this becomes true only after the application's handlers have run.
+    """
     util = sys.modules.get("multiprocessing.util")  # slow to import, and only relevant if it is already in use
     if _celery_child_is_exiting or not threading.main_thread().is_alive():
         return True
