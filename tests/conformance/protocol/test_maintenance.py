@@ -31,15 +31,22 @@ def test_status_of_a_single_member(wire, prefix):
     assert list(status.errors) == []
 
 
+def applied_index(wire):
+    """Return the applied index once it has caught up. etcd advances it only after it has responded to a write."""
+    committed = wire.status().raftIndex
+    until(lambda: wire.status().raftAppliedIndex == committed, "the applied index reaches the committed one")
+    return committed
+
+
 def test_applied_index_rises_with_writes_and_not_with_reads(wire, prefix):
     wire.put(prefix)
-    before = wire.status()
+    before = applied_index(wire)
+
     wire.range(prefix)
-    assert wire.status().raftAppliedIndex == before.raftAppliedIndex
+    assert applied_index(wire) == before
+
     wire.put(prefix)
-    after = wire.status()
-    assert after.raftAppliedIndex == before.raftAppliedIndex + 1
-    assert after.raftIndex >= after.raftAppliedIndex
+    assert applied_index(wire) == before + 1
 
 
 def test_alarm_is_activated_listed_and_deactivated(fresh):
