@@ -73,6 +73,10 @@ def wire(shared_wire: Wire) -> Iterator[Wire]:
     yield shared_wire
     shared_wire.close_streams()
 
+    # An expiry would change the Raft index, and possibly the revision, during a later test.
+    for lease_id in shared_wire.leases():
+        shared_wire.revoke(lease_id)
+
 
 @pytest.fixture(scope="session")
 def compacted_wire(server_kind: str) -> Iterator[Wire]:
@@ -114,18 +118,13 @@ def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Callable[..., 
 
 
 @pytest.fixture
-def lease(wire: Wire) -> Iterator[Callable[..., int]]:
-    """Grants leases that are revoked at the end of the test, so that no expiry affects a later test."""
-    granted: set[int] = set()
+def lease(wire: Wire) -> Callable[..., int]:
+    """Grants a lease on the shared server, and returns its ID."""
 
     def grant(ttl: int = 600, wished: int = 0) -> int:
-        lease_id = wire.grant(ttl, wished).ID
-        granted.add(lease_id)
-        return lease_id
+        return wire.grant(ttl, wished).ID
 
-    yield grant
-    for lease_id in granted.intersection(wire.leases()):
-        wire.revoke(lease_id)
+    return grant
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ UNARY = {
     "put": (methods.KV_PUT, rpc_pb2.PutRequest(key=b"header test")),
     "delete": (methods.KV_DELETE_RANGE, rpc_pb2.DeleteRangeRequest(key=b"header test")),
     "txn": (methods.KV_TXN, rpc_pb2.TxnRequest()),
-    "lease grant": (methods.LEASE_GRANT, rpc_pb2.LeaseGrantRequest(TTL=2)),
+    "lease grant": (methods.LEASE_GRANT, rpc_pb2.LeaseGrantRequest(TTL=600)),
     "time to live": (methods.LEASE_TIME_TO_LIVE, rpc_pb2.LeaseTimeToLiveRequest(ID=1)),
     "leases": (methods.LEASE_LEASES, rpc_pb2.LeaseLeasesRequest()),
     "status": (methods.STATUS, rpc_pb2.StatusRequest()),

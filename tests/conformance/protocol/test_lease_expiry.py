@@ -20,7 +20,7 @@ def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
         wire.put(name, lease=lease)
     revision = wire.put(b"stays").header.revision
     stream = wire.watch()
-    stream.create(b"a", b"z")
+    stream.create(b"a", b"z", start_revision=revision + 1)  # the lease may already have expired
     response = stream.receive()
     assert [(event.type, event.kv.key) for event in response.events] == [(1, b"a"), (1, b"b"), (1, b"c")]
     assert {event.kv.mod_revision for event in response.events} == {revision + 1}

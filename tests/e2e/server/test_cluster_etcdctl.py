@@ -185,7 +185,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
                 assert "no leader endpoint given at" in refused
                 moved = cluster.etcdctl("move-leader", ids[other])
                 assert moved == f"Leadership transferred from {ids[name]} to {ids[other]}\n"
-                assert cluster.leader() == other
+                until(lambda other=other: cluster.leader() == other, "the members report the new leader")
             member.stop()
             rest = [each for each in cluster.members if each != name]
             cluster.etcdctl("endpoint", "health", at=rest)
