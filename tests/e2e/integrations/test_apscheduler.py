@@ -97,6 +97,9 @@ def test_clean_shutdown(workers: Actor, client: coord.Client) -> None:
     leader = runs(workers)[-1][1]
     os.kill(leader, signal.SIGTERM)
     until_runs(workers, 1, other_than=leader)
+
+    # A lease whose grant is still in flight at exit may outlive the process, without keys, until it expires.
+    until(lambda: len(client.election("jobs").candidates()) == 3, "gunicorn's replacement competes")
     workers.signal(signal.SIGTERM)
     assert workers.end() == 0, workers.text
     assert client.lease.list() == ()
