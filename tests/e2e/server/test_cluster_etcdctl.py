@@ -86,6 +86,10 @@ class Cluster:
         """Wait for a leader and return its name."""
         return str(until(self._leader, "a leader", PATIENCE))
 
+    def wait_for_leader(self, name: str) -> None:
+        """Wait until this member, and no other, reports that it leads."""
+        until(lambda: self._leader() == name, f"{name} leads", PATIENCE)
+
     def _leader(self) -> str:
         rows = self.table("endpoint", "status", "--cluster")
         leads = {url for url, row in rows.items() if row["IS LEADER"] == "true"}
@@ -185,7 +189,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
                 assert "no leader endpoint given at" in refused
                 moved = cluster.etcdctl("move-leader", ids[other])
                 assert moved == f"Leadership transferred from {ids[name]} to {ids[other]}\n"
-                until(lambda other=other: cluster.leader() == other, "the members report the new leader")
+                cluster.wait_for_leader(other)
             member.stop()
             rest = [each for each in cluster.members if each != name]
             cluster.etcdctl("endpoint", "health", at=rest)
