@@ -170,7 +170,9 @@ def test_withdrawing_deletes_only_our_own_key() -> None:
     declaration.withdraw()
     commit = driver.take(Commit)
     compare = commit.txn.compares[0]
-    assert (compare.key, compare.attribute, compare.operand) == (b"k", Attribute.LEASE, lease)
+    assert compare.key == b"k"
+    assert compare.attribute == Attribute.LEASE
+    assert compare.operand == lease
     assert commit.txn.then == (Delete(b"k"),)
     driver.answer(commit, error=Unavailable("down"))
     assert declaration.stage is Stage.WITHDRAWN

@@ -224,7 +224,8 @@ def test_the_response_to_a_second_creation_does_not_settle_the_first() -> None:
 
 def limited_ticket(driver: ManualDriver, seconds: float) -> tuple[Ticket, Guard, list[str]]:
     """A ticket that expires after `seconds`, its guard, and a list of the callbacks that were called."""
-    ticket, guard = created_ticket(driver), Guard()
+    ticket = created_ticket(driver)
+    guard = Guard()
     reported: list[str] = []
     driver.keeper.ledger.hold(ticket, guard)
     assert driver.keeper.ledger.limit(ticket, driver.clock.now() + seconds, lambda: reported.append("over"))
@@ -312,7 +313,8 @@ def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    asleep_until, woken = driver.keeper.next_wake(), driver.wakes
+    asleep_until = driver.keeper.next_wake()
+    woken = driver.wakes
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     assert driver.wakes > woken
     planned = driver.keeper.next_wake()
@@ -323,7 +325,8 @@ def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
 
 def test_a_limit_wakes_the_keeper_in_time() -> None:
     driver = ManualDriver()
-    ticket, guard = created_ticket(driver), Guard()
+    ticket = created_ticket(driver)
+    guard = Guard()
     driver.keeper.ledger.hold(ticket, guard)
     driver.keeper.next_wake()
     woken = driver.wakes
@@ -333,8 +336,10 @@ def test_a_limit_wakes_the_keeper_in_time() -> None:
 
 
 def test_a_ticket_may_be_removed_during_a_garbage_collection_in_the_keeper() -> None:
-    driver, thresholds = ManualDriver(), gc.get_threshold()
-    ledger, kept = driver.keeper.ledger, []
+    driver = ManualDriver()
+    thresholds = gc.get_threshold()
+    ledger = driver.keeper.ledger
+    kept = []
     tickets = [created_ticket(driver, b"%d" % number) for number in range(60)]
 
     def remove_one(phase: str, _: object) -> None:

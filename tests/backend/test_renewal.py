@@ -114,7 +114,8 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
     for each in (first, second):
         driver.answer(each, LeaseGrant(each.lease, 10))
     assert outcomes == [session := driver.session(10)]
-    assert (session.lease, session.remaining()) == (first.lease, 7 - safety_margin(10))
+    assert session.lease == first.lease
+    assert session.remaining() == 7 - safety_margin(10)
     assert driver.take(Revoke).lease == second.lease != first.lease
 
 

@@ -32,7 +32,8 @@ def test_a_ratio_above_one_favors_the_subject(higher_is_better: bool, expected: 
 
 
 def test_a_failing_subject_is_dropped_and_the_others_continue() -> None:
-    run, figure = Run(), Figure("speed", "m/s")
+    run = Run()
+    figure = Figure("speed", "m/s")
     run.compare("race", {"broken": lambda: {figure: 1 / 0}, "working": lambda: {figure: 3}}, rounds=5)
     assert run.samples == {figure: {"working": [3] * 5}}
     assert run.failures == ["race: broken"] * MAX_FAILURES

@@ -45,7 +45,8 @@ def files(pattern: str = "*.*") -> dict[Path, bytes]:
 
 def test_init_accepts_names_and_addresses(capsys):
     code, out, _ = run(capsys, "cluster", "init", "prod", *MEMBERS)
-    assert (code, out.count("coord server --config-file /etc/coord/server.yaml")) == (0, 3)
+    assert code == 0
+    assert out.count("coord server --config-file /etc/coord/server.yaml") == 3
     assert [settings(name)["listen-peer-urls"] for name in "abc"] == [
         "https://0.0.0.0:2380",
         "https://192.0.2.2:3380",
@@ -64,7 +65,8 @@ def test_init_fills_an_empty_folder(capsys):
 def test_init_warns_of_two_members_and_refuses_one(capsys):
     assert run(capsys, "cluster", "init", "prod", "a=a")[0] == 2
     code, _, err = run(capsys, "cluster", "init", "prod", "a=a", "b=b")
-    assert (code, "Add a third" in err) == (0, True)
+    assert code == 0
+    assert "Add a third" in err
 
 
 def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
@@ -75,7 +77,8 @@ def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
     assert run(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
     assert "*" in ignore.read_text().splitlines()
     ignore.unlink()
-    assert (run(capsys, "cluster", "add-member", "prod", "d=d")[0], ignore.exists()) == (0, False)
+    assert run(capsys, "cluster", "add-member", "prod", "d=d")[0] == 0
+    assert ignore.exists() is False
 
 
 def edit(names: str, changes: dict[str, Any]) -> None:
@@ -109,7 +112,10 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
             certificates.write_private(Path("prod", name, file), content.encode())
     code, out, err = run(capsys, "cluster", "add-member", "prod", f"d={host}", "--config-dir=/conf")
     added = settings("d")
-    assert (code, added["backup-dir"], added["enable-grpc-gateway"], added.get("wal-dir")) == (0, "/secret", True, wal)
+    assert code == 0
+    assert added["backup-dir"] == "/secret"
+    assert added["enable-grpc-gateway"] is True
+    assert added.get("wal-dir") == wal
     assert added["peer-transport-security"]["skip-client-san-verification"] is added["socket-options"]["reuse-port"]
     assert [added[key] for key in ("client-crl-file", "peer-crl-file", "auth-token")] == [
         f"{directory}/lists/users.crl",
@@ -129,7 +135,8 @@ def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
     shutil.rmtree("prod/b")
     edit("a", {"auth-token": "jwt,priv-key=/etc/coord/tls.key", "data-dir": "/own"})
     run(capsys, "cluster", "add-member", "prod", "d=d")
-    assert (settings("d")["name"], settings("d")["data-dir"]) == ("d", "/var/lib/coord/data")
+    assert settings("d")["name"] == "d"
+    assert settings("d")["data-dir"] == "/var/lib/coord/data"
     assert len(set(files("tls.key").values())) == 3
 
 
@@ -142,7 +149,8 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
     assert "coord member add https://d:2380" in run(capsys, "cluster", "add-member", "prod", "d=d")[1]
     for name in "abcd":
         config = flags.build(from_file(f"prod/{name}/server.yaml"))
-        assert (config.require_auth, config.client_security.trusted_ca_file) == (False, "")
+        assert config.require_auth is False
+        assert config.client_security.trusted_ca_file == ""
 
 
 def test_the_list_of_members_replaces_discovery(capsys):
@@ -165,7 +173,9 @@ def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
         "add-user prod u --prefix /",
     ):
         code, _, err = run(capsys, "cluster", *words.split())
-        assert (code, str(path) in err, files()) == (2, True, before)
+        assert code == 2
+        assert str(path) in err
+        assert files() == before
 
 
 def test_members_on_one_host_share_no_directory_or_port(capsys):
@@ -203,7 +213,9 @@ def test_members_on_one_host_share_no_directory_or_port(capsys):
 )
 def test_a_refused_init_leaves_nothing(capsys, third, message):
     code, _, err = run(capsys, "cluster", "init", "prod", "a=a", "b=b", third)
-    assert (code, message in err, list(Path().iterdir())) == (2, True, []), err
+    assert code == 2, err
+    assert message in err, err
+    assert list(Path().iterdir()) == [], err
 
 
 @pytest.mark.parametrize(
@@ -227,7 +239,9 @@ def test_a_refused_command_changes_nothing(capsys, words, message):
     run(capsys, "cluster", "init", "prod", *UNREACHABLE)
     before = files()
     code, _, err = run(capsys, "cluster", *words.split())
-    assert (code, message in err, files()) == (2, True, before), err
+    assert code == 2, err
+    assert message in err, err
+    assert files() == before, err
 
 
 def assert_all_files_list(names: str) -> None:
@@ -235,7 +249,8 @@ def assert_all_files_list(names: str) -> None:
     assert sorted(each.name for each in Path("prod").glob("?")) == list(names)
     listed = ",".join(f"{each['name']}={each['initial-advertise-peer-urls']}" for each in servers)
     for each in servers:
-        assert (each["initial-cluster"], each["require-auth"]) == (listed, True)
+        assert each["initial-cluster"] == listed
+        assert each["require-auth"] is True
         assert not each.keys() & {"join", "initial-cluster-state"}
     endpoints = json.loads(Path("prod/root/client.json").read_text())["endpoints"]
     assert endpoints == [each["advertise-client-urls"] for each in servers]
@@ -248,7 +263,8 @@ CHANGES = [("add-member prod d=d", "abcd"), (f"add-member prod {UNREACHABLE[0]}"
 def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monkeypatch, command, names):
     if not command.startswith("init"):
         run(capsys, "cluster", "init", "prod", *UNREACHABLE)
-    write, allowed = certificates.write_private, 0
+    write = certificates.write_private
+    allowed = 0
 
     def write_or_interrupt(path: Path, content: bytes) -> None:
         nonlocal allowed
@@ -277,7 +293,8 @@ def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys,
     Path("prod/b/server.yaml").write_text(yaml.safe_dump(old))
     code, out, _ = run(capsys, "cluster", *command.split())
     assert_all_files_list(names)
-    assert (code, settings("b")["backup-dir"]) == (0, "/backups")
+    assert code == 0
+    assert settings("b")["backup-dir"] == "/backups"
     assert all(str(path) in out for path in (*files("server.yaml"), *files("client.json")))
 
 
@@ -295,7 +312,9 @@ def test_renewal_refuses_a_ca_that_the_members_do_not_have(capsys, monkeypatch, 
     certificates.create_ca(Path("prod/ca", ca))  # with the same key
     before = files()
     code, _, err = run(capsys, "cluster", "renew", "prod")
-    assert (code, "Replace all keys" in err, files()) == (2, True, before)
+    assert code == 2
+    assert "Replace all keys" in err
+    assert files() == before
 
 
 def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch):
@@ -308,7 +327,9 @@ def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch)
     iterdir = Path.iterdir
     monkeypatch.setattr(Path, "iterdir", deny)  # a mode would not stop root
     code, out, err = run(capsys, "cluster", "renew", "prod")
-    assert (code, out, "Permission denied" in err) == (1, "", True)
+    assert code == 1
+    assert out == ""
+    assert "Permission denied" in err
 
 
 def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys):
@@ -327,7 +348,9 @@ def test_renewal_signs_no_certificate_of_another_ca(capsys):
     Path("other/root").rename("prod/intruder")
     before = Path("prod/intruder/tls.crt").read_bytes()
     code, _, err = run(capsys, "cluster", "renew", "prod")
-    assert (code, "was not issued by" in err, Path("prod/intruder/tls.crt").read_bytes()) == (2, True, before)
+    assert code == 2
+    assert "was not issued by" in err
+    assert Path("prod/intruder/tls.crt").read_bytes() == before
 
 
 @pytest.mark.parametrize("endpoints", [["https://a.test", "http://b.test"], [], "https://a.test"])
@@ -349,7 +372,9 @@ def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monk
         x509.load_pem_x509_certificate,
         (before[changed[0]], changed[0].read_bytes(), before[Path("prod/ca/members.crt")]),
     )
-    assert (new.subject, new.public_key(), [*new.extensions]) == (old.subject, old.public_key(), [*old.extensions])
+    assert new.subject == old.subject
+    assert new.public_key() == old.public_key()
+    assert [*new.extensions] == [*old.extensions]
     assert new.not_valid_after_utc == ca.not_valid_after_utc
 
 

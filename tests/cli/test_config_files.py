@@ -48,7 +48,8 @@ def test_a_document_keeps_its_values(coord_client: coord.Client, tmp_path, docum
             return output.getvalue()
 
     coord_client.delete("", prefix=True)
-    original, export = tmp_path / "original.json", tmp_path / f"export.{suffix}"
+    original = tmp_path / "original.json"
+    export = tmp_path / f"export.{suffix}"
     original.write_text(json.dumps(document))
     command("apply", "/from/", original)
     with coord.config("/from/", file=original, report=False) as config:

@@ -29,7 +29,8 @@ def test_version_option(capsys):
 
 def test_a_name_that_is_not_utf8_is_an_error(capsys):
     code, _, err = run(capsys, "--endpoints", "http://127.0.0.1:1", "role", "add", "\udcff")
-    assert (code, "utf-8" in err) == (1, True)
+    assert code == 1
+    assert "utf-8" in err
 
 
 def test_versions_as_json(capsys):
@@ -49,7 +50,8 @@ def test_versions_as_json(capsys):
 )
 def test_invalid_values_exit_with_2(capsys, words):
     code, out, err = run(capsys, *words)
-    assert (code, out) == (2, "")
+    assert code == 2
+    assert out == ""
     assert err.splitlines()[-1].startswith("Error: ")
 
 
@@ -85,7 +87,9 @@ def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
     for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
     code, out, err = run(capsys, "ui", "--port", "0", "--no-browser")
-    assert (code, out, "set COORD_ENDPOINTS" in err) == (1, "", True)
+    assert code == 1
+    assert out == ""
+    assert "set COORD_ENDPOINTS" in err
 
 
 def test_shell_completion(capsys, monkeypatch):
@@ -114,7 +118,9 @@ def local_directory(monkeypatch, tmp_path):
 )
 def test_commands_for_operators_do_not_choose_the_local_server(capsys, local_directory, line):
     code, out, err = run(capsys, *line.split())
-    assert (code != 0, out, list(local_directory.parent.iterdir())) == (True, "", [])
+    assert code != 0
+    assert out == ""
+    assert list(local_directory.parent.iterdir()) == []
     assert "COORD_ENDPOINTS" in err
     assert "COORD_LOCAL=1" in err
 
@@ -132,4 +138,5 @@ def test_without_a_usable_home_directory_the_error_names_the_endpoints(capsys, m
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setattr(Path, "home", find_home)
     code, _, err = run(capsys, "get", "a", "--command-timeout=0.2")
-    assert (code != 0, "COORD_ENDPOINTS" in err) == (True, True)
+    assert code != 0
+    assert "COORD_ENDPOINTS" in err

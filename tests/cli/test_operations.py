@@ -93,7 +93,8 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
         assert re.search(rf"consumer: {process}\nrunning for: \d+ s", cli("queue", "show", "mail", job.id)[1])
         raise ValueError("boom")
     code, out, _ = cli("doctor")
-    assert (code, "warning: queue mail: 1 dead job" in out) == (3, True)
+    assert code == 3
+    assert "warning: queue mail: 1 dead job" in out
     assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail")[1]
     assert "Traceback (most recent call last)" in cli("queue", "dead", "mail", "-w", "json")[1]
     shown = cli("queue", "show", "mail", job.id)[1]
@@ -115,7 +116,8 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
 
 def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch):
     store_jobs(client, "mail", 500, "dead")
-    send, deadlines = BlockingBackend._send, []
+    send = BlockingBackend._send
+    deadlines = []
 
     async def counted_send(backend, call, deadline):
         deadlines.append(deadline)
@@ -125,11 +127,15 @@ def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch
     monkeypatch.setattr("coord.recipes._base.retry.ATTEMPT_SECONDS", 1000)  # requests get the deadline of their call
     monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 200)
     code, out, err = cli("queue", "dead", "mail")
-    assert (code, out.count("mailbox full"), err) == (0, 500, "")
+    assert code == 0
+    assert out.count("mailbox full") == 500
+    assert err == ""
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     monkeypatch.setenv("TERM", "xterm")
     code, out, err = cli("queue", "retry", "mail", "--all")
-    assert (code, out, "Retrying" in err) == (0, "retried 500\n", True)
+    assert code == 0
+    assert out == "retried 500\n"
+    assert "Retrying" in err
     assert len(deadlines) < 60
     assert max(map(deadlines.count, deadlines)) < 8, "one timeout covers only a few requests"
     assert client.queue("mail").depth().ready == 500
@@ -137,13 +143,16 @@ def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch
 
 
 def test_only_the_first_dead_job_with_a_unique_key_is_retried(cli, client):
-    mail, ids = client.queue("mail", max_attempts=1), []
+    mail = client.queue("mail", max_attempts=1)
+    ids = []
     for key in ("a", "a", "b", None):
         ids.append(mail.put("item", unique_key=key))
         with pytest.raises(ValueError, match="boom"), mail.take():
             raise ValueError("boom")
     code, out, err = cli("queue", "retry", "mail", "--all")
-    assert (code, out, err.split()[-1]) == (1, "retried 3\n", ids[1])
+    assert code == 1
+    assert out == "retried 3\n"
+    assert err.split()[-1] == ids[1]
     assert [job.id for job in mail.dead()] == [ids[1]]
 
 
@@ -153,19 +162,23 @@ def test_jobs(cli, client):
     assert [cli("jobs", verb, "report")[0] for verb in ("pause", "run")] == [0, 0]
     until(lambda: "done" in cli("jobs", "history", "report")[1], "it has run")
     (job,) = json.loads(cli("jobs", "list", "-w", "json")[1])["jobs"]
-    assert (job["paused"], job["outcome"], job["next_run"]) == (True, "done", None)
+    assert job["paused"] is True
+    assert job["outcome"] == "done"
+    assert job["next_run"] is None
 
 
 def test_the_status_of_a_cluster_fails_if_an_endpoint_belongs_to_another(capsys):
     with EmbeddedServer() as one, EmbeddedServer() as other:
         assert run(capsys, "--endpoints", one.url, "status", "--cluster")[0] == 0
         code, _, err = run(capsys, "--endpoints", f"{one.url},{other.url}", "status", "--cluster")
-    assert (code, "different clusters" in err) == (1, True)
+    assert code == 1
+    assert "different clusters" in err
 
 
 def test_a_member_name_in_place_of_an_id_is_explained(cli):
     code, _, err = cli("member", "remove", "c")
-    assert (code, "not by its name" in err) == (1, True)
+    assert code == 1
+    assert "not by its name" in err
 
 
 def test_deleting_a_user_names_the_role_that_remains(capsys):
@@ -174,12 +187,14 @@ def test_deleting_a_user_names_the_role_that_remains(capsys):
         client.auth.add_role("shop")
         client.auth.grant_role("shop", "shop")
         code, _, err = run(capsys, "--endpoints", server.url, "user", "delete", "shop")
-    assert (code, "coord role delete shop" in err) == (0, True)
+    assert code == 0
+    assert "coord role delete shop" in err
 
 
 def test_doctor_without_a_server(capsys):
     code, out, _ = run(capsys, "--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.1", "doctor", "-w", "json")
-    assert (code, [each["check"] for each in json.loads(out)["findings"]]) == (1, ["connectivity"])
+    assert code == 1
+    assert [each["check"] for each in json.loads(out)["findings"]] == ["connectivity"]
 
 
 @pytest.mark.parametrize("suffix", ["yaml", "json", "toml"])
@@ -211,7 +226,8 @@ def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix)
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(value=MAPS, other=JSON, suffix=st.sampled_from(["yaml", "json", "toml"]))
 def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, client, tmp_path, value, other, suffix):
-    config, file = client.config("/app/"), tmp_path / f"app.{suffix}"
+    config = client.config("/app/")
+    file = tmp_path / f"app.{suffix}"
     written = config.update({"value": value, "other": other})
     file.write_text(cli("config", "export", "/app/", "--format", suffix)[1], encoding="utf-8")
     for undo in (("rollback", "/app/", str(written.revision)), ("apply", "/app/", str(file), "--prune")):
@@ -232,7 +248,8 @@ def test_the_entries_of_a_map_can_be_applied_read_and_removed(cli, client, tmp_p
 
 
 def test_apply_deletes_only_with_prune(cli, client, tmp_path):
-    config, file = client.config("/app/"), tmp_path / "app.yaml"
+    config = client.config("/app/")
+    file = tmp_path / "app.yaml"
     config.update_stored({"old": "1"})
     file.write_text("db: {port: 5432}")
     apply = partial(cli, "config", "apply", "/app/", str(file))

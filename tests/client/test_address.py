@@ -56,7 +56,8 @@ def test_endpoints(url: str, endpoints: tuple[Endpoint, ...]) -> None:
 )
 def test_user(url: str, user: str, password: str | None) -> None:
     found = parse(url)
-    assert (found.user, found.password) == (user, password)
+    assert found.user == user
+    assert found.password == password
     assert found.endpoints[0].address.startswith("a:")
 
 

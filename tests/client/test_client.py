@@ -26,14 +26,10 @@ def test_endpoints_in_every_form() -> None:
 
 def test_arguments_win_over_the_url() -> None:
     url = "http://me:pw@a:1"
-    assert (connection_settings(url, None, None, None).user, connection_settings(url, None, None, None).password) == (
-        "me",
-        "pw",
-    )
-    assert (connection_settings(url, "you", "x", None).user, connection_settings(url, "you", "x", None).password) == (
-        "you",
-        "x",
-    )
+    assert connection_settings(url, None, None, None).user == "me"
+    assert connection_settings(url, None, None, None).password == "pw"
+    assert connection_settings(url, "you", "x", None).user == "you"
+    assert connection_settings(url, "you", "x", None).password == "x"
     assert connection_settings("http://me@a:1", None, "x", None).password == "x"
 
 
@@ -96,7 +92,9 @@ def test_no_secret_in_repr() -> None:
 def test_state() -> None:
     client = Client("a:1,b:2", namespace="/n/", timeout=None)
     assert repr(client) == "<Client a:1,b:2 idle namespace='/n/'>"
-    assert (client.namespace, client.timeout, client.endpoints) == (b"/n/", None, ("a:1", "b:2"))
+    assert client.namespace == b"/n/"
+    assert client.timeout is None
+    assert client.endpoints == ("a:1", "b:2")
     assert not client.closed
     client.close()
     client.close()

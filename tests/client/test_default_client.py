@@ -146,7 +146,8 @@ def test_objects_may_be_created_before_the_settings_are_known() -> None:
         async with coord.aio.default_client():
             return await also_early.add()
 
-    assert (asyncio.run(program()), early.add()) == (1, 2)
+    assert asyncio.run(program()) == 1
+    assert early.add() == 2
     coord.default_client().close()
     with pytest.raises(ClosedError):
         early.add()
@@ -156,7 +157,8 @@ def test_the_environment_gives_threads_and_loops_one_server_and_namespace(monkey
     monkeypatch.setenv("COORD_ENDPOINTS", "memory://")
     monkeypatch.setenv("COORD_NAMESPACE", "shop/")
     coord.default_client().put("a", "1")
-    assert (coord.default_client().namespace, asyncio.run(stored("a"))) == (b"shop/", "1")
+    assert coord.default_client().namespace == b"shop/"
+    assert asyncio.run(stored("a")) == "1"
 
 
 def test_a_loop_that_outlives_a_choice_follows_the_next_one() -> None:
@@ -173,7 +175,8 @@ def test_a_loop_that_outlives_a_choice_follows_the_next_one() -> None:
 def test_configure_adds_to_earlier_settings_but_keeps_credentials_from_other_servers() -> None:
     coord.configure("http://127.0.0.1:1", user="ann", password="secret")
     coord.configure(namespace="shop/")
-    assert (defaults.configured["url"], defaults.configured["password"]) == ("http://127.0.0.1:1", "secret")
+    assert defaults.configured["url"] == "http://127.0.0.1:1"
+    assert defaults.configured["password"] == "secret"
     coord.configure("http://127.0.0.1:2")
     assert defaults.configured == {"url": "http://127.0.0.1:2", "namespace": b"shop/"}
 

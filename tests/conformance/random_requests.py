@@ -73,14 +73,18 @@ class Requests:
     def range(self, *, sorted_by_key: bool = False) -> rpc_pb2.RangeRequest:
         request = rpc_pb2.RangeRequest(key=self.key(), range_end=self.end(), revision=self.some_revision())
         request.limit = self.random.choice([0, 0, 0, 1, 2, 3, -1])
-        request.serializable, request.keys_only, request.count_only = self.maybe(0.3), self.maybe(0.2), self.maybe(0.1)
+        request.serializable = self.maybe(0.3)
+        request.keys_only = self.maybe(0.2)
+        request.count_only = self.maybe(0.1)
         if self.maybe(0.4):
             request.sort_order = self.random.choice(SORT_ORDERS)
             if not sorted_by_key:
                 request.sort_target = self.random.choice(SORT_TARGETS)
         if self.maybe(0.2):
-            request.min_mod_revision, request.max_mod_revision = self.bound(), self.bound()
-            request.min_create_revision, request.max_create_revision = self.bound(), self.bound()
+            request.min_mod_revision = self.bound()
+            request.max_mod_revision = self.bound()
+            request.min_create_revision = self.bound()
+            request.max_create_revision = self.bound()
         return request
 
     def put(self, *, keeping: bool = True) -> rpc_pb2.PutRequest:

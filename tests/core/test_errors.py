@@ -6,7 +6,8 @@ from coord import errors
 
 
 def test_the_tree_in_the_docstring_matches_the_classes() -> None:
-    documented, path = {}, ["CoordError"]
+    documented = {}
+    path = ["CoordError"]
     for indent, name in re.findall(r"(?m)^([│ ]*)[├└]── (\w+)", errors.__doc__ or ""):
         path[len(indent) // 4 + 1 :] = [name]
         documented[name] = path[-2]

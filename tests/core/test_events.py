@@ -47,7 +47,9 @@ def test_a_call_is_reported_with_its_error(client, seen):
     with pytest.raises(coord.RequestRefused) as refused:
         client.put("k", "v", lease=7)
     put, failed = [each for each in seen if isinstance(each, CallEnded) and each.method == "Put"]
-    assert (put.error, put.seconds > 0, bool(put.endpoint)) == (None, True, True)
+    assert put.error is None
+    assert put.seconds > 0
+    assert bool(put.endpoint) is True
     assert failed.error is refused.value
 
 
@@ -180,7 +182,8 @@ def test_a_listener_that_fails_disturbs_nothing(client, seen, caplog):
 def test_a_listener_is_removed_once():
     before = list(events.listeners)
     found: list[AnyEvent] = []
-    first, second = coord.events.add_listener(found.append), coord.events.add_listener(found.append)
+    first = coord.events.add_listener(found.append)
+    second = coord.events.add_listener(found.append)
     first()
     first()
     assert len(events.listeners) == len(before) + 1

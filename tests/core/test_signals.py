@@ -30,7 +30,8 @@ def test_blocks_are_left_and_a_second_signal_is_ignored() -> None:
     coord.exit_on_sigterm()
     with pytest.raises(SystemExit) as ended:
         work()
-    assert (left, ended.value.code) == (["work"], 143)
+    assert left == ["work"]
+    assert ended.value.code == 143
 
 
 def test_asyncio_run_waits_until_all_tasks_have_left_their_blocks() -> None:
@@ -52,7 +53,8 @@ def test_asyncio_run_waits_until_all_tasks_have_left_their_blocks() -> None:
     coord.exit_on_sigterm()
     with pytest.raises(SystemExit) as ended:
         asyncio.run(main())
-    assert (sorted(left), ended.value.code) == (["main", "other"], 143)
+    assert sorted(left) == ["main", "other"]
+    assert ended.value.code == 143
 
 
 def test_an_existing_handler_is_kept() -> None:

@@ -160,7 +160,8 @@ def _unexpected(results: dict[str, str]) -> list[str]:
 
 
 def _rate(count: Counter[str]) -> str:
-    passed, ran = count["passed"], count["passed"] + count["failed"]
+    passed = count["passed"]
+    ran = count["passed"] + count["failed"]
     return f"{passed} of {ran} passed ({passed / max(ran, 1):.1%}), {count['skipped']} more skipped themselves"
 
 
@@ -195,7 +196,8 @@ def _names(suite: str, sources: Path) -> list[str]:
 
 def _run(suite: str, name: str, sources: Path) -> str:
     """Run one test, then print and return its result."""
-    home, began = HOME / name, time.monotonic()
+    home = HOME / name
+    began = time.monotonic()
     shutil.rmtree(home, ignore_errors=True)
     (home / suite).mkdir(parents=True)
     (home / "fixtures").symlink_to(sources / "fixtures")  # the tests look for ../fixtures

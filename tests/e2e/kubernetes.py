@@ -115,7 +115,9 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
     port = Port()
     with running_cluster(kind) as members, tempfile.TemporaryDirectory(prefix="coord-kubernetes-") as directory:
         home = Path(directory)
-        key, tokens, log = home / "key.pem", home / "tokens", home / "log"
+        key = home / "key.pem"
+        tokens = home / "tokens"
+        log = home / "log"
         subprocess.run(["openssl", "genpkey", "-algorithm", "RSA", "-out", key], check=True, capture_output=True)
         tokens.write_text('secret,tester,1,"system:masters"\n')  # this group is not rate-limited
         command = [
@@ -204,7 +206,8 @@ async def measure_round(maps: ConfigMaps) -> dict[str, float]:
 async def lose_leader(maps: ConfigMaps, leader: ServerProcess) -> dict[str, float]:
     """Kill the leader while clients create ConfigMaps, and return the impact on them."""
     created: dict[str, float] = {}  # acknowledgement time by name
-    durations, failures = [], []
+    durations = []
+    failures = []
     killed_at = time.monotonic() + SECONDS_BEFORE_KILL
     end = killed_at + SECONDS_AFTER_KILL
 

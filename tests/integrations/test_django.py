@@ -44,7 +44,8 @@ def test_an_unresponsive_server_is_reported():
     ],
 )
 def test_a_request_without_its_lock_is_refused(error, status):
-    middleware, request = LockMiddleware(lambda _: None), RequestFactory().get("/")
+    middleware = LockMiddleware(lambda _: None)
+    request = RequestFactory().get("/")
     response = middleware.process_exception(request, error)
     assert response is not None
     assert response.status_code == status

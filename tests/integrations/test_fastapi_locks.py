@@ -73,8 +73,10 @@ def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
 def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, path):
     bound = Coord()
     app = FastAPI(lifespan=bound.lifespan, dependencies=[Depends(bound.lock("report"))])
-    started, finish = threading.Event(), threading.Event()
-    held_at_end, sent = [], list[Any]()
+    started = threading.Event()
+    finish = threading.Event()
+    held_at_end = []
+    sent = list[Any]()
 
     @app.get("/endpoint")
     def work() -> None:
@@ -99,7 +101,8 @@ def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, 
             assert request.cancelled()
             sent.clear()
             asyncio.get_running_loop().call_later(0.2, finish.set)  # during the shutdown
-        assert (held_at_end, sent) == ([True], [])
+        assert held_at_end == [True]
+        assert sent == []
 
     asyncio.run(main())
     assert coord_client.lock("report").holder() is None
@@ -113,7 +116,9 @@ def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_clien
     user = contextvars.ContextVar[str]("user")
 
     async def main() -> None:
-        scope, task, cleaned = anyio.CancelScope(), asyncio.current_task(), []
+        scope = anyio.CancelScope()
+        task = asyncio.current_task()
+        cleaned = []
         assert task is not None
 
         @app.get("/")
@@ -129,7 +134,8 @@ def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_clien
         async with bound.lifespan(app):
             with scope, pytest.raises(asyncio.CancelledError):
                 await get(app, "/")
-            assert (user.get(), bool(cleaned)) == ("ann", library == "asyncio")
+            assert user.get() == "ann"
+            assert bool(cleaned) == (library == "asyncio")
 
     asyncio.run(main())
 
@@ -172,9 +178,11 @@ def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, 
 
 def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client):
     bound = Coord()
-    app, mounted = FastAPI(lifespan=bound.lifespan), FastAPI()
+    app = FastAPI(lifespan=bound.lifespan)
+    mounted = FastAPI()
     app.mount("/v1", mounted)
-    started, finish = threading.Event(), threading.Event()
+    started = threading.Event()
+    finish = threading.Event()
 
     def time_limit(app: Any) -> Any:
         async def limited(scope: Any, receive: Any, send: Any) -> None:

@@ -23,7 +23,8 @@ from tests.support.waiting import in_thread, until
 CHECK = "/grpc.health.v1.Health/Check"
 NOT_LISTENING = "127.0.0.1:1"
 DEADLINE_EXCEEDED = grpc.StatusCode.DEADLINE_EXCEEDED
-SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
+SERVING = b"\x08\x01"
+NOT_SERVING = b"\x08\x02"
 
 
 @contextmanager
@@ -41,7 +42,8 @@ def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) ->
 
 
 def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Client) -> None:
-    asked, answer = threading.Event(), threading.Event()
+    asked = threading.Event()
+    answer = threading.Event()
 
     def ready() -> bool:
         first = not asked.is_set()
@@ -113,14 +115,13 @@ def test_waiting_for_ready_follows_the_service(
     coord_client.register("orders", NOT_LISTENING).open()
     with serving() as address, channel("orders") as orders:
         check = orders.unary_unary(CHECK)
-        ready, waiting = (
-            grpc.channel_ready_future(cast("Any", orders)),
-            in_thread(lambda: check(b"", wait_for_ready=True)),
-        )
+        ready = grpc.channel_ready_future(cast("Any", orders))
+        waiting = in_thread(lambda: check(b"", wait_for_ready=True))
         assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
         assert not ready.done()
         coord_client.register("orders", address).open()
-        assert (waiting(), ready.result(20)) == (SERVING, None)
+        assert waiting() == SERVING
+        assert ready.result(20) is None
 
 
 def test_waiting_for_ready_follows_the_service_in_asyncio(coord_client: coord.Client) -> None:

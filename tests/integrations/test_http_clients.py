@@ -254,7 +254,9 @@ def test_without_any_instance(send: Send) -> None:
 
 def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     coord_client.register("orders", "a:1").open()
-    both, discover, services = threading.Barrier(2, timeout=10), coord.discover, Services()
+    both = threading.Barrier(2, timeout=10)
+    discover = coord.discover
+    services = Services()
 
     def discover_together(service: str) -> object:
         both.wait()
@@ -262,7 +264,8 @@ def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, m
 
     monkeypatch.setattr(coord, "discover", discover_together)
     first, second = (in_thread(lambda: services.attempts("orders").address) for _ in range(2))
-    assert (first(), second()) == ("a:1", "a:1")
+    assert first() == "a:1"
+    assert second() == "a:1"
     services.close()
 
 

@@ -24,7 +24,8 @@ def reader():
 
 @pytest.fixture
 def tracer(spans, reader):
-    provider, meters = TracerProvider(), MeterProvider([reader])
+    provider = TracerProvider()
+    meters = MeterProvider([reader])
     provider.add_span_processor(SimpleSpanProcessor(spans))
     instrument(tracer_provider=provider, meter_provider=meters)
     yield provider.get_tracer("test")
@@ -68,7 +69,8 @@ def test_a_port_is_a_number(tracer, spans):
     with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, pytest.raises(coord.CoordError):
         client.get("k")
     (call,) = spans.get_finished_spans()
-    assert (call.attributes["server.address"], call.attributes["server.port"]) == ("127.0.0.1", 1)
+    assert call.attributes["server.address"] == "127.0.0.1"
+    assert call.attributes["server.port"] == 1
 
 
 def test_it_can_be_instrumented_again(tracer, spans):

@@ -235,7 +235,9 @@ def the_server_goes_down_later(site: Site) -> None:
     with site.server.partition():
         until(notices_the_outage, "the client notices the outage")
         status, body = worker.probe()
-    assert (status, body["ready"], body["failures"]) == (200, True, 0)
+    assert status == 200
+    assert body["ready"] is True
+    assert body["failures"] == 0
     assert body["coord"] in ("suspended", "lost")
 
 

@@ -37,7 +37,8 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
             write(engine, new)
             with pytest.raises(LockLost, match="a later owner has already written") as caught:
                 write(engine, old)
-            assert (caught.value.name, caught.value.fence) == ("stock", old.fence)
+            assert caught.value.name == "stock"
+            assert caught.value.fence == old.fence
             with engine.connect() as connection:
                 assert connection.execute(select(fences)).all() == [("stock", new.fence)]
 

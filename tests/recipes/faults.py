@@ -14,7 +14,8 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: Callable[[], object] = int) -> None:
     """After `skip` writes, lose one response for each of `applied`, which says whether that write takes effect."""
-    commit, plan = client._commit, [*[None] * skip, *applied]
+    commit = client._commit
+    plan = [*[None] * skip, *applied]
 
     async def lossy(request: Txn, *, deadline: float | None) -> Any:
         if not (plan and request.writes) or (apply := plan.pop(0)) is None:

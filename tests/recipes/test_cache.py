@@ -40,13 +40,11 @@ def test_lookups_send_no_request() -> None:
     with KeyCache(client, "app/", prefix=True) as cache:
         client.requests.clear()
         assert cache["app/a"].value == b"1"
-        assert (list(cache), len(cache), "app/b" in cache, b"apq" in cache, 7 in cache) == (
-            [b"app/a", b"app/b"],
-            2,
-            True,
-            False,
-            False,
-        )
+        assert list(cache) == [b"app/a", b"app/b"]
+        assert len(cache) == 2
+        assert "app/b" in cache
+        assert (b"apq" in cache) is False
+        assert (7 in cache) is False
         assert cache.get("app/c") is None
         with pytest.raises(KeyError):
             cache["app/c"]
@@ -113,14 +111,16 @@ def test_events_before_a_confirmed_revision_are_ignored() -> None:
         revision = delete(sandbox, b"app/a")
         assert cache.wait_for(revision).revision == revision
         assert catch_up(cache) == []
-        assert (cache.revision, len(cache)) == (revision, 0)
+        assert cache.revision == revision
+        assert len(cache) == 0
 
 
 def test_age() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     with KeyCache(client, "app/", prefix=True) as cache:
-        assert (cache.age, cache.stale) == (0, False)
+        assert cache.age == 0
+        assert cache.stale is False
         sandbox.clock.move_to(sandbox.clock.now() + 21)
         assert (cache.age, cache.stale) == (21, True), "the watch has not been confirmed"
 

@@ -54,7 +54,8 @@ def test_own_writes_are_visible() -> None:
         return seen.text, seen.mod_revision, txn.get("a"), repr(txn)
 
     assert Client(sandbox, 1).stm(work) == ("2", 0, None, "<Transaction reads=0 writes=2>")
-    assert (value(sandbox, b"a"), value(sandbox, b"b")) == (None, b"2")
+    assert value(sandbox, b"a") is None
+    assert value(sandbox, b"b") == b"2"
 
 
 def test_everything_is_read_at_one_revision() -> None:
@@ -107,7 +108,9 @@ def test_conflicts_in_all_runs_raise() -> None:
     client = Client(sandbox, 1)
     with pytest.raises(TxnConflict) as caught:
         client.stm(disturbing(sandbox, 100), max_attempts=3)
-    assert (caught.value.attempts, caught.value.keys, caught.value.retryable) == (3, (b"n",), True)
+    assert caught.value.attempts == 3
+    assert caught.value.keys == (b"n",)
+    assert caught.value.retryable is True
     began = sandbox.clock.now()
     with pytest.raises(TxnConflict):
         client.stm(disturbing(sandbox, 1000), max_attempts=1000, timeout=2)
@@ -199,7 +202,8 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
         ran.append(1)
 
     client.stm(work)
-    assert (len(ran), value(sandbox, b"n")) == (2, b"2")
+    assert len(ran) == 2
+    assert value(sandbox, b"n") == b"2"
 
 
 def test_a_commit_that_only_creates_keys_is_not_retried() -> None:

@@ -16,4 +16,6 @@ def test_blocking_classes_are_up_to_date():
     """If this fails, run `python -m tools.generate`."""
     command = [sys.executable, "-m", "tools.generate", "--check"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert done.returncode == 0
+    assert done.stdout == ""
+    assert done.stderr == ""

@@ -87,7 +87,9 @@ def test_import_says_nothing():
         cwd=ROOT,
         check=False,
     )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert done.returncode == 0
+    assert done.stdout == ""
+    assert done.stderr == ""
 
 
 @pytest.mark.slow

@@ -69,7 +69,8 @@ def parameters(value: Any) -> list[tuple[str, Any, Any, str]] | None:
 
 
 def drift(blocking: type, asynchronous: type) -> list[str]:
-    one, other = surface(blocking), surface(asynchronous)
+    one = surface(blocking)
+    other = surface(asynchronous)
     pair = f"{blocking.__name__} / {asynchronous.__name__}"
     offences = [f"{pair}: only one has {name}" for name in sorted(set(one) ^ set(other))]
     for name in sorted(set(one) & set(other) - {"__enter__"}):  # it takes no arguments

@@ -20,7 +20,8 @@ def exported(module: types.ModuleType) -> dict[str, object]:
 
 
 def test_the_api_matches_its_listing():
-    pinned, current = set(LISTING.read_text(encoding="utf-8").splitlines()), set(listing())
+    pinned = set(LISTING.read_text(encoding="utf-8").splitlines())
+    current = set(listing())
     changes = [f"{'+' if line in current else '-'} {line}" for line in sorted(pinned ^ current)]
     assert not changes, "\n".join(["the API has changed; to accept this, run `python -m tools.api_listing`", *changes])
 
@@ -39,7 +40,8 @@ def test_only_public_modules_lie_loose():
 def test_recipes_are_real_functions(module):
     signature = inspect.signature(module.lock)
     assert inspect.isfunction(module.lock)
-    assert (next(iter(signature.parameters)), signature.parameters["ttl"].default) == ("name", 10)
+    assert next(iter(signature.parameters)) == "name"
+    assert signature.parameters["ttl"].default == 10
     assert signature.return_annotation in ("Lock", "AsyncLock")
 
 

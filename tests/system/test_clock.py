@@ -16,4 +16,5 @@ def test_the_lease_clock_keeps_running_while_the_machine_is_suspended() -> None:
     """Otherwise a holder would still trust its lock after resuming. A test cannot suspend the machine."""
     if sys.platform == "linux":
         assert isinstance(clock.now, partial)
-        assert (clock.now.func, clock.now.args) == (time.clock_gettime, (time.CLOCK_BOOTTIME,))
+        assert clock.now.func == time.clock_gettime
+        assert clock.now.args == (time.CLOCK_BOOTTIME,)

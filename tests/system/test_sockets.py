@@ -30,7 +30,8 @@ def test_a_shutdown_by_another_thread_ends_the_wait_for_a_silent_peer(pair):
 
 
 def test_a_hangup_is_noticed_without_reading(pair):
-    has_hung_up, poll = sockets.hangup_check(pair[0]), sockets.new_poll()
+    has_hung_up = sockets.hangup_check(pair[0])
+    poll = sockets.new_poll()
     poll.register(pair[0], sockets.READABLE)
     assert not has_hung_up()
     pair[1].close()

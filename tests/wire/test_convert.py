@@ -72,7 +72,9 @@ def test_condition_sets_the_operand_of_its_attribute(attribute: Attribute, field
         # The operand must be set explicitly even if it is 0.
         assert sent.WhichOneof("target_union") == field
         assert getattr(sent, field) == operand
-        assert (sent.key, sent.range_end, sent.result) == (b"n/a", b"n/b", rpc_pb2.Compare.LESS)
+        assert sent.key == b"n/a"
+        assert sent.range_end == b"n/b"
+        assert sent.result == rpc_pb2.Compare.LESS
         assert sent.target == attribute.value
 
 

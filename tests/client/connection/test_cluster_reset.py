@@ -27,7 +27,8 @@ def test_a_lower_revision_is_reported_once() -> None:
     answer(detector, 9)
     with pytest.raises(ClusterReset) as caught:
         answer(detector, 3)
-    assert (caught.value.revision, caught.value.seen_revision) == (3, 9)
+    assert caught.value.revision == 3
+    assert caught.value.seen_revision == 9
     assert detector.mark == (1, 3, 2)
     answer(detector, 3)
     answer(detector, 4)
@@ -46,7 +47,8 @@ def test_another_cluster() -> None:
     answer(detector, 9)
     with pytest.raises(ClusterReset, match="another cluster") as caught:
         answer(detector, 100, cluster=2, linear=False)
-    assert (caught.value.cluster_id, caught.value.expected_cluster_id) == (2, 1)
+    assert caught.value.cluster_id == 2
+    assert caught.value.expected_cluster_id == 1
     answer(detector, 5, cluster=2)
 
 

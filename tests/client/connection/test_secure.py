@@ -144,7 +144,8 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
     def serve(listener: socket.socket, context: ssl.SSLContext) -> None:
         client, _ = listener.accept()
         with client:
-            incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+            incoming = ssl.MemoryBIO()
+            outgoing = ssl.MemoryBIO()
             tls = context.wrap_bio(incoming, outgoing, server_side=True)
             answered = False
             while not answered:
@@ -196,7 +197,8 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
 def test_regular_files_need_no_temporary_directory(
     authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (cert, key), (_, other_key) = authority.issue("own"), authority.issue("other")
+    (cert, key) = authority.issue("own")
+    (_, other_key) = authority.issue("other")
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     ssl_context(Tls(authority.ca, cert, key))

@@ -249,7 +249,8 @@ def test_open_streams_are_not_visited_when_other_calls_send() -> None:
             assert not watching, name
             return super().__getattribute__(name)
 
-    server, watching = Server(), False
+    server = Server()
+    watching = False
     server.receive(server.client.start(Untouchable(open_ended=True), BLOCK, b"first"))
     watching = True
     server.answer(server.ask())

@@ -36,7 +36,8 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
             if program == "export":
                 monkeypatch.setenv("ETCDCTL_USER", "root:root secret")
             else:
-                assert (program, cli(*words)[::2]) == ("coord", (0, ""))
+                assert program == "coord"
+                assert cli(*words)[::2] == (0, "")
     with coord.connect(url, user="shop", password="shop:secret", timeout=30) as client:
         client.put("shop/apples", "12")
         with pytest.raises(PermissionDenied):
@@ -63,7 +64,8 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
         revision = str(client.status().header.revision)
         for program, *words in shell_blocks("operations/server.md", "Keep the database small"):
             if program != "export" and words != ["status"]:  # status fails while there is an alarm
-                assert (program, cli(*[revision if word.isdecimal() else word for word in words])[0]) == ("coord", 0)
+                assert program == "coord"
+                assert cli(*[revision if word.isdecimal() else word for word in words])[0] == 0
         assert json.loads(cli("alarm", "list", "-w", "json")[1]) == {"alarms": []}
         client.put("large", bytes(300_000))
 
@@ -83,9 +85,12 @@ def cli(capsys, endpoint: str, prefix: bytes):
 
 def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, prefix):
     with coord.connect(endpoint, namespace=prefix) as client:
-        held, _ = client.lock("invoices").acquire(), client.lock("invoices-2").acquire()
+        held = client.lock("invoices").acquire()
+        _ = client.lock("invoices-2").acquire()
         code, _, err = cli("unlock", "invoices")
-        assert (code, f"fencing token {held.fence}" in err, "invoices-2/" in err) == (2, True, True)
+        assert code == 2
+        assert f"fencing token {held.fence}" in err
+        assert "invoices-2/" in err
         assert cli("unlock", "invoices", "--yes", "--fence", str(held.fence + 1))[0] == 1
         assert len(client.lock_graph().locks) == 2
         assert cli("unlock", "invoices", "--yes")[0] == 0
@@ -104,7 +109,8 @@ def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, 
         monkeypatch.setattr("sys.stdin.isatty", lambda: True)
         monkeypatch.setattr("click.confirm", change_hands)
         code, _, err = cli("unlock", "invoices")
-        assert (code, "nothing was revoked" in err) == (1, True)
+        assert code == 1
+        assert "nothing was revoked" in err
         assert lock.locked()
 
 
@@ -114,7 +120,8 @@ def test_queue_put(cli, endpoint, prefix):
     with coord.connect(endpoint, namespace=prefix) as client:
         for job_id, item in ((ids[1], 12), (ids[0], "12")):
             with client.queue("mail").take(timeout=30) as job:
-                assert (job.id, job.item) == (job_id, item)
+                assert job.id == job_id
+                assert job.item == item
 
 
 def test_queue_discard(cli, endpoint, prefix):
@@ -141,6 +148,7 @@ def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefi
             listings = ("services", "list", "locks", "queue list", "drain list", "config history /app/")
             for words in (*listings, "config get /app/", f"config diff /app/ {first}", f"unlock {hostile}"):
                 shown = "".join(cli(*words.split(" "))[1:])
-                assert (r"x\x1b]0;" in shown, shown.replace("\n", "").isprintable()) == (True, True), words
+                assert r"x\x1b]0;" in shown, words
+                assert shown.replace("\n", "").isprintable() is True, words
         assert cli("config", "get", "/app/", "field")[1] == hostile + "\n"
         assert cli("get", "/app/field", "--print-value-only")[1] == hostile + "\n"

@@ -35,18 +35,21 @@ def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]
 
 def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> None:
     code, text, _ = run("set", "/app/", "level=debug", "db/host=a=b", "--author", "me")
-    assert (code, text.splitlines()[:2]) == (0, ["changed db/host", "changed level"])
+    assert code == 0
+    assert text.splitlines()[:2] == ["changed db/host", "changed level"]
     first = int(text.split()[-1])
     client.put("/app/level", "5")
     code, text, _ = run("set", "/app", "--unset", "db/host", "level=6")
-    assert (code, text.splitlines()[:-1]) == (0, ["deleted db/host", "changed level"])
+    assert code == 0
+    assert text.splitlines()[:-1] == ["deleted db/host", "changed level"]
     assert client.config("/app/").history()[0].author == "me"
     assert run("get", "/app/") == (0, "level=6\n", "")
     assert run("get", "/app/", "level") == (0, "6\n", "")
     code, text, _ = run("history", "/app/")
     rows = [line.split() for line in text.splitlines()]
     assert [row[0] for row in rows[1:]] == [str(first), str(first + 1), str(first + 2)]
-    assert (rows[1][3], rows[2][1:3]) == ("me", ["unknown", "(others)"])
+    assert rows[1][3] == "me"
+    assert rows[2][1:3] == ["unknown", "(others)"]
     code, text, _ = run("history", "/app/", "-w", "json")
     assert [each["fields"].get("level") for each in json.loads(text)["history"]] == ["debug", "5", "6"]
     assert run("diff", "/app/", str(first), str(first + 1)) == (0, "-level=debug\n+level=5\n", "")
@@ -56,7 +59,8 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
         {"field": "level", "before": "debug", "after": "6"},
     ]
     code, text, _ = run("rollback", "/app/", str(first), "-w", "json")
-    assert (code, json.loads(text)["changed"]) == (0, ["db/host", "level"])
+    assert code == 0
+    assert json.loads(text)["changed"] == ["db/host", "level"]
     code, text, _ = run("get", "/app/", "-w", "json")
     assert json.loads(text)["fields"] == {"db/host": "a=b", "level": "debug"}
     assert json.loads(run("get", "/app/", "level", "-w", "json")[1])["fields"] == {"level": "debug"}
@@ -68,7 +72,8 @@ def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> Non
     client.put("/app/bytes", b"\xff")
     assert run("get", "/app/", "bytes") == (0, "\\xff\n", "")
     code, _, reported = run("set", "/app/", "text=6")
-    assert (code, "not UTF-8" in reported) == (1, True)
+    assert code == 1
+    assert "not UTF-8" in reported
     assert run("set", "/app/", "text=6", "--unset", "bytes")[0] == 0
 
 
@@ -93,7 +98,8 @@ def test_the_history_is_kept_as_long_as_asked(run: Run, client: coord.Client) ->
 )
 def test_mistakes_are_reported(run: Run, client: coord.Client, words: tuple[str, ...], code: int, says: str) -> None:
     ended, _, reported = run(*words)
-    assert (ended, says in reported) == (code, True), reported
+    assert ended == code, reported
+    assert says in reported, reported
     assert client.range("", prefix=True).items == ()
 
 
@@ -149,7 +155,8 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
         reported = run("set", "/app/", "wokers=6", "workers=6", "--wait")[2]
         assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in reported
     code, _, reported = run("set", "app", "workers=5")
-    assert (code, "app/ is a new prefix" in reported) == (0, True)
+    assert code == 0
+    assert "app/ is a new prefix" in reported
     assert run("set", "app", "workers=6")[::2] == (0, "")
 
 
@@ -168,7 +175,9 @@ def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) ->
         for text, status, says in (("workers: 5", 0, "applied by 1 of 1"), ("token: hunter2", 1, "rejected by old")):
             file.write_text(text)
             code, _, reported = run("apply", "/app/", str(file), "--wait")
-            assert (code, says in reported, config.current.workers) == (status, True, 5)
+            assert code == status
+            assert says in reported
+            assert config.current.workers == 5
 
 
 def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Client) -> None:
@@ -184,7 +193,8 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
         )
         assert new.current.workers == 5
         code, _, reported = run("set", "/app/", "token=hunter2", "--wait")
-        assert (code, "rejected by old: token: invalid value" in reported) == (1, True)
+        assert code == 1
+        assert "rejected by old: token: invalid value" in reported
         assert [line.split()[0:3:2] for line in run("status", "/app/")[1].splitlines()[1:]] == [
             ["new", "applied"],
             ["old", "rejected"],
@@ -197,7 +207,9 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
     until(lambda: published(client) == (0, 0), "the processes have stopped")
     client.put(report.key, report.value)
     code, _, reported = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
-    assert (code, "timed out waiting for" in reported, "no schema is published" in reported) == (1, True, True)
+    assert code == 1
+    assert "timed out waiting for" in reported
+    assert "no schema is published" in reported
 
 
 @pytest.mark.parametrize(
@@ -215,7 +227,8 @@ def test_wait_needs_evidence(
     run: Run, client: coord.Client, monkeypatch: pytest.MonkeyPatch, polls: list[dict[str, str]], problem: str
 ) -> None:
     """Each poll finds the next set of reports. All processes have the same name."""
-    remaining, reports = iter(polls), _reports_of(b"/app/")
+    remaining = iter(polls)
+    reports = _reports_of(b"/app/")
 
     def publish(*_: object) -> None:
         now = client.delete(reports, prefix=True).header.revision
@@ -227,5 +240,7 @@ def test_wait_needs_evidence(
     publish()
     monkeypatch.setattr("coord.cli.config_status.Mailbox", lambda: SimpleNamespace(wait=publish))
     code, _, reported = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(60 * (len(polls) - 1)))
-    assert (code, problem in reported, "stored nevertheless" in reported) == (bool(problem), True, bool(problem))
+    assert code == bool(problem)
+    assert problem in reported
+    assert ("stored nevertheless" in reported) == bool(problem)
     assert client.config("/app/").stored().texts == {"workers": "5"}

@@ -78,7 +78,8 @@ def test_a_configuration_needs_no_access_to_reports(guarded: ServerProcess, capl
         until(lambda: caplog.text.count("is not published") == 2, "publishing has been refused")
         root.config("r/app/").update({"level": "debug"})
         until(lambda: config.current == {"level": "debug"}, "the change has arrived")
-        assert (config.error, reader._backend.keeper.live(10)) == (None, None)
+        assert config.error is None
+        assert reader._backend.keeper.live(10) is None
         assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")
         root.delete("r/app/level")
     assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
@@ -151,7 +152,8 @@ def test_changes_of_users_and_roles(guarded: ServerProcess, kind: str) -> None:
 
 def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: bytes, tmp_path: Path) -> None:
     """Calls, watches, locks and registrations survive token expiry, a server restart and a password change."""
-    file, name = tmp_path / "password", prefix.decode().strip("/")
+    file = tmp_path / "password"
+    name = prefix.decode().strip("/")
     file.write_text("first\n")
 
     def restart() -> None:

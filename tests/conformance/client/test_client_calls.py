@@ -52,8 +52,11 @@ def test_put_get_delete(f: AnyClient) -> None:
     assert second.revision > first.revision
     assert second.previous.text == "1"
     found = f.do(f.client.get("k"))
-    assert (found.key, found.text, found.version) == (b"k", "2", 2)
-    assert (found.create_revision, found.mod_revision) == (first.revision, second.revision)
+    assert found.key == b"k"
+    assert found.text == "2"
+    assert found.version == 2
+    assert found.create_revision == first.revision
+    assert found.mod_revision == second.revision
     assert f.do(f.client.get("k", revision=first.revision)).text == "1"
     assert f.do(f.client.get("k", serializable=True)).text == "2"
     gone = f.do(f.client.delete("k", previous=True))
@@ -79,7 +82,8 @@ def test_range(f: AnyClient) -> None:
     assert by_value.first.name == "a/4"
     assert f.do(f.client.range("a/", prefix=True, keys_only=True)).first.value == b""
     counted = f.do(f.client.range("a/", prefix=True, count_only=True))
-    assert (counted.count, counted.items) == (5, ())
+    assert counted.count == 5
+    assert counted.items == ()
     assert f.do(f.client.read(ops.Get(b"a/", b"a0", min_mod_revision=some.items[0].mod_revision))).items
     assert f.do(f.client.delete("a/", prefix=True)).deleted == 5
 

@@ -64,7 +64,8 @@ def answers(f: AnyClient) -> bool:
 def test_both_sides_show_certificates(secure_server: ServerProcess, authority: Authority, own: Tls, kind: str) -> None:
     with any_client(kind, secure_server.endpoint, tls=own) as f:
         f.do(f.client.put("a", "1"))
-    cert, key = authority.home / "client.pem", authority.home / "client.key"
+    cert = authority.home / "client.pem"
+    key = authority.home / "client.key"
     from_text = Tls(ca=authority.ca.read_bytes(), cert=cert.read_bytes(), key=key.read_bytes())
     with any_client(kind, secure_server.endpoint, tls=from_text) as f:
         assert f.do(f.client.get("a")).text == "1"

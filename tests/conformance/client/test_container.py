@@ -26,4 +26,5 @@ def test_without_an_engine_the_tests_are_skipped_with_a_reason(tmp_path: Path) -
     environment = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/missing.sock"}
     command = [sys.executable, "-m", "pytest", "-rs"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert (done.returncode, "coord_etcd needs a container engine" in done.stdout) == (0, True), done.stdout
+    assert done.returncode == 0, done.stdout
+    assert "coord_etcd needs a container engine" in done.stdout, done.stdout

@@ -192,14 +192,16 @@ def test_foreign_values_are_no_error(client: coord.Client) -> None:
 
 
 def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client) -> None:
-    holder, _ = join(client, "invoices"), join(client, "invoices")
+    holder = join(client, "invoices")
+    _ = join(client, "invoices")
     joined = client.put("other", "").header.revision
     last = client.delete(holder).header.revision
     progress: list[tuple[int, int]] = []
     history = client.history(
         "invoices", max_revisions=last - joined, on_progress=lambda done, total: progress.append((done, total))
     )
-    assert (history.begins, progress[-1]) == ("limit", (last - joined, last - joined))
+    assert history.begins == "limit"
+    assert progress[-1] == (last - joined, last - joined)
     assert actions(history) == ["holding", "waiting", "ended", "acquired"]
 
 
@@ -243,7 +245,9 @@ def test_the_process_key_is_minimal_and_can_be_turned_off(
     with coord.connect(endpoint, namespace=prefix) as anonymous, anonymous.lock("a"):
         lease = named_lease(client)
         (item,) = client.range("coord/processes/", prefix=True).items
-        assert (item.lease, item.version, set(json.loads(item.value))) == (lease, 1, {"host", "pid", "started"})
+        assert item.lease == lease
+        assert item.version == 1
+        assert set(json.loads(item.value)) == {"host", "pid", "started"}
 
 
 def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -254,11 +258,9 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             join(client, "invoices")
             client.compact(compacted := client.delete(first).header.revision)
             history = client.history("invoices", max_revisions=None)
-            assert (history.begins, history.first_revision, actions(history)) == (
-                "compaction",
-                compacted + 1,
-                ["holding"],
-            )
+            assert history.begins == "compaction"
+            assert history.first_revision == compacted + 1
+            assert actions(history) == ["holding"]
             resumed = before.extended(next(client.follow_history("invoices", after=before.revision)))
             assert actions(resumed) == ["requested", "acquired", "gap", "holding"]
             assert [each.ended and each.ended.action for each in resumed.tenures()] == ["gap", None]
@@ -276,7 +278,9 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
                 pass
             assert [each.action for each in collect(parts, "ended")] == ["requested", "acquired", "ended"]
             history = shop.history("orders")
-            assert (history.complete, actions(history)[-1], shop.processes()) == (False, "ended", {})
+            assert history.complete is False
+            assert actions(history)[-1] == "ended"
+            assert shop.processes() == {}
             for name in (None, "invoices"):
                 with pytest.raises(PermissionDenied):
                     shop.history(name)

@@ -18,7 +18,8 @@ def test_single_member(wire):
 
 def test_name_and_client_urls(wire):
     [member] = members(wire)
-    assert (member.name, list(member.clientURLs)) == ("default", [wire.server.endpoint])
+    assert member.name == "default"
+    assert list(member.clientURLs) == [wire.server.endpoint]
 
 
 def test_linearizable_list(wire):

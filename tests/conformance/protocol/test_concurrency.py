@@ -47,7 +47,8 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
 
 def test_transfers_keep_the_sum(wire, prefix):
     """A transaction is atomic: no reader sees a partial result."""
-    one, two = prefix + b"1", prefix + b"2"
+    one = prefix + b"1"
+    two = prefix + b"2"
     wire.txn(success=[op_put(one, b"100"), op_put(two, b"100")])
     stop = threading.Event()
     sums = set()

@@ -21,7 +21,8 @@ def test_header_is_complete(wire, call):
     before = wire.revision()
     header = wire.call(*UNARY[call]).header
     status = wire.status()
-    assert (header.cluster_id, header.member_id) == (status.header.cluster_id, status.header.member_id)
+    assert header.cluster_id == status.header.cluster_id
+    assert header.member_id == status.header.member_id
     assert header.cluster_id != header.member_id != 0
     assert header.raft_term == status.raftTerm
     assert before <= header.revision <= wire.revision()
@@ -31,12 +32,10 @@ def test_header_of_the_member_list_has_no_revision(wire, prefix):
     wire.put(prefix)
     header = wire.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest()).header
     expected = wire.status().header
-    assert (header.cluster_id, header.member_id, header.raft_term, header.revision) == (
-        expected.cluster_id,
-        expected.member_id,
-        expected.raft_term,
-        0,
-    )
+    assert header.cluster_id == expected.cluster_id
+    assert header.member_id == expected.member_id
+    assert header.raft_term == expected.raft_term
+    assert header.revision == 0
 
 
 def test_term_of_a_new_server_is_two(fresh):
@@ -49,11 +48,9 @@ def test_restart_raises_the_term_and_keeps_the_rest(fresh):
     wire.server.restart()
     response = wire.range(b"k")
     after = response.header
-    assert (after.cluster_id, after.member_id, after.revision) == (
-        before.cluster_id,
-        before.member_id,
-        before.revision,
-    )
+    assert after.cluster_id == before.cluster_id
+    assert after.member_id == before.member_id
+    assert after.revision == before.revision
     assert after.raft_term > before.raft_term
     assert response.kvs[0].value == b"v"
 

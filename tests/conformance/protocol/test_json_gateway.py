@@ -37,7 +37,8 @@ class Ask(NamedTuple):
     answer: Any
 
 
-FOO, BAR = "Zm9v", "YmFy"
+FOO = "Zm9v"
+BAR = "YmFy"
 PAIR = {"key": FOO, "value": BAR}
 KV = {**PAIR, "create_revision": "2", "mod_revision": "2", "version": "1"}
 CHANGED = {**KV, "mod_revision": "3", "version": "2"}
@@ -174,7 +175,8 @@ def check(server: Http, transcript: tuple[Ask, ...]) -> None:
         answer = read(response)
         if response.status >= 400 and isinstance(answer, dict):
             answer.pop("error", None)  # see test_fields_of_an_error
-        assert (response.status, same(answer, ask.answer)) == (ask.status, True), (ask.path, ask.body, answer)
+        assert response.status == ask.status, (ask.path, ask.body, answer)
+        assert same(answer, ask.answer) is True, (ask.path, ask.body, answer)
         if ask.path.startswith("/v3"):
             assert response.getheader("Content-Type") == "application/json"
 
@@ -299,7 +301,8 @@ def test_watch_continues_after_the_body(server, prefix):
         for event in ({}, {"type": "DELETE"}):
             writing.send(*("/v3/kv/deleterange", {"key": key}) if event else ("/v3/kv/put", {"key": key})).read()
             (found,) = json.loads(lines.readline())["result"]["events"]
-            assert (found["kv"]["key"], found.get("type")) == (key, event.get("type"))
+            assert found["kv"]["key"] == key
+            assert found.get("type") == event.get("type")
 
 
 def test_a_client_that_disconnects_ends_its_watch(server, prefix):
@@ -344,7 +347,8 @@ def test_websocket(server, expected):
 
 def test_the_gateway_can_be_switched_off(fresh_server):
     with connected(fresh_server("--enable-grpc-gateway=false").target) as gateway:
-        assert (gateway.status("/v3/kv/put", PAIR), gateway.status("/version")) == (404, 200)
+        assert gateway.status("/v3/kv/put", PAIR) == 404
+        assert gateway.status("/version") == 200
 
 
 @pytest.mark.parametrize("header", ["Host", "Origin"])
@@ -371,10 +375,12 @@ def test_settings(fresh_server):
             with pytest.raises((http.client.HTTPException, ConnectionError)):
                 grpc.send("/version")
             allowed = gateway.send("/version", Host="good.example:80", Origin=page)
-            assert (allowed.status, allowed.getheader("Access-Control-Allow-Origin")) == (200, page)
+            assert allowed.status == 200
+            assert allowed.getheader("Access-Control-Allow-Origin") == page
             allowed.read()
             stranger = gateway.send("/version", Host="localhost")
-            assert (stranger.status, b"the Host header was unrecognized" in stranger.read()) == (421, True)
+            assert stranger.status == 421
+            assert b"the Host header was unrecognized" in stranger.read()
 
 
 def test_bad_clients_disturb_nobody(server):

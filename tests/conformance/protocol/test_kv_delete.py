@@ -15,13 +15,15 @@ def test_delete_raises_the_revision_by_one(wire, prefix):
     fill(wire, prefix, [b"a", b"b", b"c"])
     before = wire.revision()
     response = wire.delete(prefix, end_of(prefix))
-    assert (response.deleted, response.header.revision) == (3, before + 1)
+    assert response.deleted == 3
+    assert response.header.revision == before + 1
 
 
 def test_delete_of_nothing_does_not_raise_the_revision(wire, prefix):
     before = wire.revision()
     response = wire.delete(prefix)
-    assert (response.deleted, response.header.revision) == (0, before)
+    assert response.deleted == 0
+    assert response.header.revision == before
     assert wire.revision() == before
 
 
@@ -95,11 +97,13 @@ def test_a_long_deletion_is_one_revision_for_readers_and_watchers(wire, prefix):
     stream.create(prefix, end_of(prefix))
     before = wire.revision()
     response = wire.delete(prefix, end_of(prefix))
-    assert (response.deleted, response.header.revision) == (3000, before + 1)
+    assert response.deleted == 3000
+    assert response.header.revision == before + 1
     assert wire.range(prefix, end_of(prefix)).count == 0
     assert wire.range(prefix, end_of(prefix), revision=before, count_only=True).count == 3000
     again = wire.put(names[7], b"again").header.revision
     assert wire.get(names[7]).version == 1
     events = stream.events(3001)
     assert [(event.kv.key, event.kv.mod_revision) for event in events[:-1]] == [(name, before + 1) for name in names]
-    assert (events[-1].kv.value, events[-1].kv.mod_revision) == (b"again", again)
+    assert events[-1].kv.value == b"again"
+    assert events[-1].kv.mod_revision == again

@@ -9,14 +9,19 @@ from tests.conformance.wire import refused
 def test_first_put_has_version_one_and_equal_revisions(wire, prefix):
     revision = wire.put(prefix, b"v").header.revision
     kv = wire.get(prefix)
-    assert (kv.create_revision, kv.mod_revision, kv.version, kv.lease) == (revision, revision, 1, 0)
+    assert kv.create_revision == revision
+    assert kv.mod_revision == revision
+    assert kv.version == 1
+    assert kv.lease == 0
 
 
 def test_second_put_keeps_create_revision_and_counts_the_version(wire, prefix):
     first = wire.put(prefix, b"1").header.revision
     second = wire.put(prefix, b"2").header.revision
     kv = wire.get(prefix)
-    assert (kv.create_revision, kv.mod_revision, kv.version) == (first, second, 2)
+    assert kv.create_revision == first
+    assert kv.mod_revision == second
+    assert kv.version == 2
 
 
 def test_every_put_raises_the_revision_by_one(wire, prefix):
@@ -37,7 +42,8 @@ def test_recreated_key_starts_again_at_version_one(wire, prefix):
     wire.delete(prefix)
     revision = wire.put(prefix).header.revision
     kv = wire.get(prefix)
-    assert (kv.create_revision, kv.version) == (revision, 1)
+    assert kv.create_revision == revision
+    assert kv.version == 1
 
 
 def test_empty_value_is_not_a_missing_key(wire, prefix):
@@ -73,7 +79,10 @@ def test_previous_value_is_absent_for_a_new_key(wire, prefix):
 def test_previous_value_is_the_whole_record(wire, prefix):
     revision = wire.put(prefix, b"old").header.revision
     previous = wire.put(prefix, b"new", prev_kv=True).prev_kv
-    assert (previous.key, previous.value, previous.mod_revision, previous.version) == (prefix, b"old", revision, 1)
+    assert previous.key == prefix
+    assert previous.value == b"old"
+    assert previous.mod_revision == revision
+    assert previous.version == 1
 
 
 def test_previous_value_is_absent_unless_asked(wire, prefix):
@@ -86,7 +95,8 @@ def test_ignore_value_still_sets_the_lease(wire, prefix, lease):
     attached = lease()
     wire.put(prefix, lease=attached, ignore_value=True)
     kv = wire.get(prefix)
-    assert (kv.value, kv.lease) == (b"kept", attached)
+    assert kv.value == b"kept"
+    assert kv.lease == attached
 
 
 def test_ignore_lease_keeps_the_lease(wire, prefix, lease):
@@ -94,7 +104,8 @@ def test_ignore_lease_keeps_the_lease(wire, prefix, lease):
     wire.put(prefix, b"old", lease=attached)
     wire.put(prefix, b"new", ignore_lease=True)
     kv = wire.get(prefix)
-    assert (kv.value, kv.lease) == (b"new", attached)
+    assert kv.value == b"new"
+    assert kv.lease == attached
     assert list(wire.time_to_live(attached, keys=True).keys) == [prefix]
 
 
@@ -156,7 +167,8 @@ def test_put_without_lease_detaches(wire, prefix, lease):
 
 
 def test_put_with_another_lease_moves_the_key(wire, prefix, lease):
-    first, second = lease(), lease()
+    first = lease()
+    second = lease()
     wire.put(prefix, b"v", lease=first)
     wire.put(prefix, b"w", lease=second)
     assert list(wire.time_to_live(first, keys=True).keys) == []

@@ -95,14 +95,19 @@ def test_revoke_deletes_the_attached_keys_in_one_revision(wire, prefix):
 def test_time_to_live(wire, lease):
     lease_id = lease(600)
     response = wire.time_to_live(lease_id)
-    assert (response.ID, response.grantedTTL, list(response.keys)) == (lease_id, 600, [])
+    assert lease_id == response.ID
+    assert response.grantedTTL == 600
+    assert list(response.keys) == []
     assert 590 <= response.TTL < 600  # whole seconds, truncated: 599 right after the grant
 
 
 @pytest.mark.parametrize("lease_id", [UNKNOWN, 0, -1])
 def test_time_to_live_of_an_unknown_lease(wire, lease_id):
     response = wire.time_to_live(lease_id, keys=True)
-    assert (response.ID, response.TTL, response.grantedTTL, list(response.keys)) == (lease_id, -1, 0, [])
+    assert lease_id == response.ID
+    assert response.TTL == -1
+    assert response.grantedTTL == 0
+    assert list(response.keys) == []
 
 
 def test_keys_are_listed_only_when_asked(wire, prefix, lease):
@@ -119,7 +124,8 @@ def test_header_of_time_to_live(wire, prefix, lease):
 
 
 def test_leases_are_listed(wire, lease):
-    first, second = lease(), lease()
+    first = lease()
+    second = lease()
     assert {first, second} <= set(wire.leases())
     wire.revoke(first)
     assert first not in wire.leases()
@@ -130,11 +136,14 @@ def test_keep_alive_answers_with_the_granted_ttl(wire, prefix, lease):
     lease_id = lease(600)
     revision = wire.put(prefix).header.revision
     response = renew(wire.stream(methods.LEASE_KEEP_ALIVE), lease_id)
-    assert (response.ID, response.TTL, response.header.revision) == (lease_id, 600, revision)
+    assert lease_id == response.ID
+    assert response.TTL == 600
+    assert response.header.revision == revision
 
 
 def test_keep_alive_answers_each_request(wire, lease):
-    first, second = lease(600), lease(300)
+    first = lease(600)
+    second = lease(300)
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
     for lease_id in (first, second, first):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
@@ -146,7 +155,8 @@ def test_keep_alive_answers_each_request(wire, lease):
 def test_keep_alive_of_an_unknown_lease_is_ttl_zero_and_the_stream_lives(wire, lease, lease_id):
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
     answer = renew(stream, lease_id)
-    assert (lease_id, 0) == (answer.ID, answer.TTL)
+    assert lease_id == answer.ID
+    assert answer.TTL == 0
     assert renew(stream, lease(600)).TTL == 600
 
 

@@ -43,7 +43,8 @@ def test_lease_without_keys_expires_without_a_revision(fresh):
 
 
 def test_keep_alive_prolongs(quick, prefix):
-    kept, left = quick.grant(1).ID, quick.grant(1).ID
+    kept = quick.grant(1).ID
+    left = quick.grant(1).ID
     quick.put(prefix + b"kept", lease=kept)
     quick.put(prefix + b"left", lease=left)
     stream = quick.stream(methods.LEASE_KEEP_ALIVE)
@@ -95,7 +96,8 @@ def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
     wire.server.restart()
     response = wire.time_to_live(lease, keys=True)
     assert response.TTL >= 98
-    assert (response.grantedTTL, sorted(response.keys)) == (100, [b"a", b"b"])
+    assert response.grantedTTL == 100
+    assert sorted(response.keys) == [b"a", b"b"]
     revision = wire.revision()
     assert wire.revoke(lease).header.revision == revision + 1
     assert wire.range(b"\0", b"\0").count == 0

@@ -38,11 +38,14 @@ def contenders(wire, name):
 def refused_as_unknown(call, text):
     with pytest.raises(grpc.RpcError) as caught:
         call()
-    assert (caught.value.code(), caught.value.details()) == (grpc.StatusCode.UNKNOWN, text)
+    assert caught.value.code() == grpc.StatusCode.UNKNOWN
+    assert caught.value.details() == text
 
 
 def test_lock_passes_from_one_lease_to_the_next(wire, prefix, lease):
-    first, second, third = lease(), lease(), lease()
+    first = lease()
+    second = lease()
+    third = lease()
     held = lock(wire, prefix, first).result()
     assert held.key == b"%b/%x" % (prefix, first)
     assert held.header.revision == wire.get(held.key).create_revision
@@ -76,7 +79,8 @@ def test_a_waiter_that_gives_up_leaves_no_key(wire, prefix, lease, kind):
 
 
 def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
-    holder, waiter = lock(wire, prefix, lease()).result(), lease()
+    holder = lock(wire, prefix, lease()).result()
+    waiter = lease()
     waiting = lock(wire, prefix, waiter)
     until(lambda: len(contenders(wire, prefix)) == 2, "it waits")
     wire.revoke(waiter)
@@ -103,9 +107,12 @@ def test_errors_have_no_code(wire, prefix):
 
 
 def test_election(wire, prefix, lease):
-    first, second = lease(), lease()
+    first = lease()
+    second = lease()
     won = campaign(wire, prefix, first, b"a").result().leader
-    assert (won.name, won.key, won.lease) == (prefix, b"%b/%x" % (prefix, first), first)
+    assert won.name == prefix
+    assert won.key == b"%b/%x" % (prefix, first)
+    assert won.lease == first
     assert won.rev == wire.get(won.key).create_revision
     next_one = campaign(wire, prefix, second, b"b")
     until(lambda: len(contenders(wire, prefix)) == 2, "the second candidate waits")

@@ -13,8 +13,11 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow  # they start many servers
 
-GET, ACTIVATE, DEACTIVATE = 0, 1, 2
-NOSPACE, CORRUPTION = 1, 2
+GET = 0
+ACTIVATE = 1
+DEACTIVATE = 2
+NOSPACE = 1
+CORRUPTION = 2
 
 
 def alarms(response):
@@ -225,7 +228,8 @@ def test_snapshot_is_a_database_and_its_hash(wire, prefix):
 def test_what_the_hashes_cover(fresh, expected):
     wire = fresh()
     revision = [wire.put(b"key", value).header.revision for value in (b"1", b"2")][-1]
-    of_database, of_keys = rpc_pb2.HashRequest(), rpc_pb2.HashKVRequest(revision=revision)
+    of_database = rpc_pb2.HashRequest()
+    of_keys = rpc_pb2.HashKVRequest(revision=revision)
 
     before = wire.call(methods.HASH, of_database).hash
     wire.call(methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="new"))

@@ -130,7 +130,8 @@ class House:
 
     def user_with_role(self) -> dict[str, str]:
         """Create a user and a role, and return their names."""
-        user, role = self.user(), self.role()
+        user = self.user()
+        role = self.role()
         self.as_root(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=user, role=role))
         return {"name": user, "role": role}
 

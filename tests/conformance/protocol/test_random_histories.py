@@ -95,7 +95,8 @@ def test_random_requests_are_answered_alike(server_kind: str, seed: int, expecte
         requests = Requests(seed, without=() if serves(wire, methods.HASH_KV) else ("hash_kv",))
         refused = 0
         for number in range(REQUESTS):
-            requests.revision, requests.compacted = machine.sm.revision, machine.sm.compact_revision
+            requests.revision = machine.sm.revision
+            requests.compacted = machine.sm.compact_revision
             kind, request = requests.next()
             theirs = answer_of_server(wire, kind, request)
             ours = answer_of_machine(machine, kind, request)

@@ -36,7 +36,8 @@ class Watches:
         return rpc_pb2.WatchRequest(create_request=self._create(watchers))
 
     def _create(self, watchers: list[int]) -> rpc_pb2.WatchCreateRequest:
-        draw, requests = self._random, self._requests
+        draw = self._random
+        requests = self._requests
         # Never reuse an ID: etcd still considers it in use after cancelling its watcher because of a compaction.
         self._free_id += 1
         filters: list[Any] = draw.choice([[], [], [], [0], [1], [0, 1]])
@@ -111,10 +112,12 @@ def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expect
     with make_server(server_kind) as server:
         wire = Wire(server.start())
         requests = Requests(seed, without=("range", "time_to_live", "hash_kv"))
-        watches, streams = Watches(requests), Streams(machine, wire)
+        watches = Watches(requests)
+        streams = Streams(machine, wire)
         heard = 0
         for number in range(STEPS):
-            requests.revision, requests.compacted = machine.sm.revision, machine.sm.compact_revision
+            requests.revision = machine.sm.revision
+            requests.compacted = machine.sm.compact_revision
             kind, request = ("watch", None) if requests.maybe(0.2) else requests.next()
             if kind == "watch":
                 request = watches.next(streams.watchers)

@@ -7,7 +7,9 @@ from coord._wire import methods, rpc_pb2
 from tests.conformance.errors import FUTURE, INVALID_SORT, KEY_NOT_PROVIDED
 from tests.conformance.wire import PATIENCE, end_of, keys, op_put, pairs, refused
 
-NONE, ASCEND, DESCEND = 0, 1, 2
+NONE = 0
+ASCEND = 1
+DESCEND = 2
 KEY, VERSION, CREATE, MOD, VALUE = range(5)
 
 
@@ -35,7 +37,9 @@ def all_of(wire, prefix, **fields):
 
 def test_missing_key(wire, prefix):
     response = wire.range(prefix)
-    assert (response.count, list(response.kvs), response.more) == (0, [], False)
+    assert response.count == 0
+    assert list(response.kvs) == []
+    assert response.more is False
 
 
 def test_single_key_only_matches_exactly(wire, letters):
@@ -64,7 +68,9 @@ def test_all_keys(fresh):
 def test_reversed_or_empty_interval_is_empty_not_an_error(wire, letters, end):
     start = letters + (b"a" if end == b"a" else b"c")
     response = wire.range(start, letters + end)
-    assert (response.count, list(response.kvs), response.more) == (0, [], False)
+    assert response.count == 0
+    assert list(response.kvs) == []
+    assert response.more is False
 
 
 def test_keys_are_ordered_as_unsigned_bytes(wire, prefix):
@@ -84,7 +90,9 @@ def test_old_revision_shows_the_old_value(wire, prefix):
     first = wire.put(prefix, b"1").header.revision
     wire.put(prefix, b"2")
     kv = wire.get(prefix, revision=first)
-    assert (kv.value, kv.version, kv.mod_revision) == (b"1", 1, first)
+    assert kv.value == b"1"
+    assert kv.version == 1
+    assert kv.mod_revision == first
 
 
 def test_header_of_an_old_read_has_the_current_revision(wire, prefix):
@@ -113,17 +121,22 @@ def test_serializable_read(wire, prefix):
 
 def test_limit_cuts_in_key_order(wire, letters):
     response = wire.range(letters, end_of(letters), limit=2)
-    assert (names(response, letters), response.more, response.count) == ("ab", True, 5)
+    assert names(response, letters) == "ab"
+    assert response.more is True
+    assert response.count == 5
 
 
 def test_limit_equal_to_the_number_has_no_more(wire, letters):
     response = wire.range(letters, end_of(letters), limit=5)
-    assert (names(response, letters), response.more, response.count) == ("abcde", False, 5)
+    assert names(response, letters) == "abcde"
+    assert response.more is False
+    assert response.count == 5
 
 
 def test_negative_limit_is_no_limit(wire, letters):
     response = wire.range(letters, end_of(letters), limit=-1)
-    assert (names(response, letters), response.more) == ("abcde", False)
+    assert names(response, letters) == "abcde"
+    assert response.more is False
 
 
 def test_limit_at_an_old_revision(wire, prefix):
@@ -132,12 +145,16 @@ def test_limit_at_an_old_revision(wire, prefix):
     revision = wire.revision()
     wire.put(prefix + b"0")
     response = wire.range(prefix, end_of(prefix), revision=revision, limit=1)
-    assert (names(response, prefix), response.more, response.count) == ("a", True, 2)
+    assert names(response, prefix) == "a"
+    assert response.more is True
+    assert response.count == 2
 
 
 def test_count_only_ignores_limit_and_filters(wire, letters):
     response = wire.range(letters, end_of(letters), count_only=True, limit=2, min_mod_revision=2**60)
-    assert (list(response.kvs), response.count, response.more) == ([], 5, False)
+    assert list(response.kvs) == []
+    assert response.count == 5
+    assert response.more is False
 
 
 def test_keys_only_leaves_out_values(wire, letters):
@@ -149,7 +166,8 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
     attached = lease()
     wire.put(prefix, b"1")
     wire.put(prefix, b"2", lease=attached)
-    full, bare = wire.get(prefix), wire.get(prefix, keys_only=True)
+    full = wire.get(prefix)
+    bare = wire.get(prefix, keys_only=True)
     full.value = b""
     if expected("range: lease of a keys-only read") == "missing":
         full.lease = 0
@@ -170,7 +188,9 @@ def test_sorting(wire, letters, target, order, sort):
 
 def test_sorting_is_before_the_limit(wire, letters):
     response = wire.range(letters, end_of(letters), sort_order=DESCEND, sort_target=KEY, limit=2)
-    assert (names(response, letters), response.more, response.count) == ("ed", True, 5)
+    assert names(response, letters) == "ed"
+    assert response.more is True
+    assert response.count == 5
 
 
 def test_sort_by_value_with_keys_only_uses_the_values(wire, letters):
@@ -189,7 +209,9 @@ def test_unordered_sort_fetches_one_more_than_the_limit(wire, letters, target):
     # limit + 1 keys are fetched to know whether there are more; all of them are sorted, and the first are kept
     of_three = {VERSION: "ba", CREATE: "ba", MOD: "ab", VALUE: "ab"}[target]
     response = wire.range(letters, end_of(letters), sort_target=target, limit=2)
-    assert (names(response, letters), response.more, response.count) == (of_three, True, 5)
+    assert names(response, letters) == of_three
+    assert response.more is True
+    assert response.count == 5
 
 
 @pytest.mark.parametrize("order", [3, 7, -1])
@@ -251,14 +273,17 @@ def test_filter_by_revision(wire, history, field, offset, found):
 def test_count_ignores_filters(wire, history):
     prefix, before = history
     response = wire.range(prefix, end_of(prefix), min_mod_revision=before + 6)
-    assert (names(response, prefix), response.count, response.more) == ("a", 4, False)
+    assert names(response, prefix) == "a"
+    assert response.count == 4
+    assert response.more is False
 
 
 @pytest.mark.parametrize(("limit", "found", "more"), [(1, "c", True), (2, "cd", False), (3, "cd", False)])
 def test_more_is_counted_after_the_filters(wire, history, limit, found, more):
     prefix, before = history
     response = wire.range(prefix, end_of(prefix), max_mod_revision=before + 4, limit=limit)
-    assert (names(response, prefix), response.more) == (found, more)
+    assert names(response, prefix) == found
+    assert response.more == more
 
 
 @pytest.mark.parametrize("field", ["max_mod_revision", "max_create_revision"])
@@ -283,7 +308,8 @@ def test_filter_with_unordered_sort_sorts_before_the_limit(wire, prefix):
 def test_filter_on_a_single_key(wire, prefix):
     revision = wire.put(prefix).header.revision
     response = wire.range(prefix, max_mod_revision=revision - 1)
-    assert (list(response.kvs), response.count) == ([], 1)
+    assert list(response.kvs) == []
+    assert response.count == 1
 
 
 def test_result_of_several_megabytes_comes_in_one_message(wire, prefix):
@@ -308,7 +334,9 @@ def test_range_stream_sends_the_same_in_parts(wire, prefix, expected):
         whole = wire.range(prefix, end_of(prefix), **fields)
         *first, last = parts(key=prefix, range_end=end_of(prefix), **fields)
         assert not any(part.HasField("header") or part.more or part.count for part in first)
-        assert (last.header, last.more, last.count) == (whole.header, whole.more, whole.count)
+        assert last.header == whole.header
+        assert last.more == whole.more
+        assert last.count == whole.count
         assert [kv for part in (*first, last) for kv in part.kvs] == list(whole.kvs)
     with refused((grpc.StatusCode.UNIMPLEMENTED, "RangeStream does not support revision filters")):
         parts(key=prefix, min_mod_revision=1)

@@ -28,7 +28,9 @@ def never(key):
 def test_empty_txn_succeeds_without_a_change(wire):
     before = wire.revision()
     response = wire.txn()
-    assert (response.succeeded, list(response.responses), response.header.revision) == (True, [], before)
+    assert response.succeeded is True
+    assert list(response.responses) == []
+    assert response.header.revision == before
     assert wire.revision() == before
 
 
@@ -73,7 +75,9 @@ def test_range_options_work_in_a_txn(wire, prefix):
         wire.put(prefix + name, b"v")
     fields = {"limit": 2, "sort_order": 2, "keys_only": True}
     found = response_of(wire.txn(success=[op_range(prefix, end_of(prefix), **fields)]).responses[0])
-    assert (pairs(found.kvs), found.more, found.count) == ([(prefix + b"c", b""), (prefix + b"b", b"")], True, 3)
+    assert pairs(found.kvs) == [(prefix + b"c", b""), (prefix + b"b", b"")]
+    assert found.more is True
+    assert found.count == 3
 
 
 def test_previous_values_in_a_txn(wire, prefix):
@@ -99,11 +103,9 @@ def test_top_header_has_the_new_revision_and_the_ids(wire, prefix):
     before = wire.put(prefix).header
     header = wire.txn(success=[op_put(prefix)]).header
     assert header.revision == before.revision + 1
-    assert (header.cluster_id, header.member_id, header.raft_term) == (
-        before.cluster_id,
-        before.member_id,
-        before.raft_term,
-    )
+    assert header.cluster_id == before.cluster_id
+    assert header.member_id == before.member_id
+    assert header.raft_term == before.raft_term
 
 
 @pytest.mark.parametrize("kind", ["put", "range", "delete"])
@@ -113,7 +115,9 @@ def test_headers_of_ops_have_only_the_revision(wire, prefix, kind):
     response = wire.txn(success=[op])
     header = response_of(response.responses[0]).header
     assert header.revision == response.header.revision
-    assert (header.cluster_id, header.member_id, header.raft_term) == (0, 0, 0)
+    assert header.cluster_id == 0
+    assert header.member_id == 0
+    assert header.raft_term == 0
 
 
 def test_header_of_a_nested_txn_is_present_and_empty(wire, prefix):
@@ -136,7 +140,8 @@ def test_nested_txn_takes_its_own_branch(wire, prefix):
     inner = op_txn([missing(prefix + b"there")], [op_put(prefix + b"a")], [op_put(prefix + b"b")])
     response = wire.txn([missing(prefix)], [inner])
     nested = response_of(response.responses[0])
-    assert (response.succeeded, nested.succeeded) == (True, False)
+    assert response.succeeded is True
+    assert nested.succeeded is False
     assert keys(wire.range(prefix, end_of(prefix)).kvs) == [prefix + b"b", prefix + b"there"]
 
 

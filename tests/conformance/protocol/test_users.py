@@ -117,7 +117,8 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
     for method, request, answer in AFTER:
         assert status_of(wire, method, request, token) == answer, (method.path, request)
     status = wire.call(methods.AUTH_STATUS, pb.AuthStatusRequest())
-    assert (status.enabled, status.authRevision) == (False, 11)
+    assert status.enabled is False
+    assert status.authRevision == 11
     assert wire.call(methods.USER_GET, pb.AuthUserGetRequest(name="cert")).roles == []
     assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK  # never checked
 

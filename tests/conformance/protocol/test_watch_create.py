@@ -11,19 +11,26 @@ DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
 def test_created_reply(wire, prefix):
     revision = wire.put(prefix).header.revision
     reply = wire.watch().create(prefix)
-    assert (reply.created, reply.canceled, reply.watch_id, reply.cancel_reason) == (True, False, 0, "")
-    assert (reply.header.revision, list(reply.events), reply.compact_revision) == (revision, [], 0)
+    assert reply.created is True
+    assert reply.canceled is False
+    assert reply.watch_id == 0
+    assert reply.cancel_reason == ""
+    assert reply.header.revision == revision
+    assert list(reply.events) == []
+    assert reply.compact_revision == 0
 
 
 def test_header_of_the_created_reply_has_the_ids(wire, prefix):
     header = wire.put(prefix).header
     reply = wire.watch().create(prefix)
-    assert (reply.header.cluster_id, reply.header.member_id) == (header.cluster_id, header.member_id)
+    assert reply.header.cluster_id == header.cluster_id
+    assert reply.header.member_id == header.member_id
     assert reply.header.raft_term == header.raft_term
 
 
 def test_ids_count_from_zero_on_each_stream(wire, prefix):
-    first, second = wire.watch(), wire.watch()
+    first = wire.watch()
+    second = wire.watch()
     assert [first.create(prefix).watch_id for _ in range(3)] == [0, 1, 2]
     assert second.create(prefix).watch_id == 0
 
@@ -38,7 +45,8 @@ def test_wished_id_is_used(wire, prefix, watch_id):
 
 def test_confirmations_and_rejections_arrive_in_order(wire, prefix):
     """A rejection has no ID, so a client that creates watchers concurrently relies on this."""
-    stream, ids = wire.watch(), range(2**32, 2**32 + 128)
+    stream = wire.watch()
+    ids = range(2**32, 2**32 + 128)
     for each in ids:
         stream.request_create(prefix, b"" if each % 5 else prefix, watch_id=each)
     assert [stream.receive().watch_id for _ in ids] == [each if each % 5 else -1 for each in ids]
@@ -54,7 +62,9 @@ def test_duplicate_id_is_refused_and_the_old_watcher_lives(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, watch_id=5)
     reply = stream.create(prefix + b"x", watch_id=5)
-    assert (reply.canceled, reply.watch_id, reply.cancel_reason) == (True, -1, DUPLICATE)
+    assert reply.canceled is True
+    assert reply.watch_id == -1
+    assert reply.cancel_reason == DUPLICATE
     wire.put(prefix)
     assert stream.receive().watch_id == 5
 
@@ -65,7 +75,8 @@ def test_id_can_be_used_again_after_its_cancel(wire, prefix):
     stream.cancel(5)
     assert stream.receive().canceled
     reply = stream.create(prefix + b"new", watch_id=5)
-    assert (reply.canceled, reply.watch_id) == (False, 5)
+    assert reply.canceled is False
+    assert reply.watch_id == 5
     wire.put(prefix + b"new")
     assert stream.receive().events[0].kv.key == prefix + b"new"
 
@@ -74,7 +85,9 @@ def test_id_can_be_used_again_after_its_cancel(wire, prefix):
 def test_empty_range_is_refused(wire, prefix, end):
     stream = wire.watch()
     reply = stream.create(prefix + b"c", prefix + end)
-    assert (reply.canceled, reply.watch_id, reply.cancel_reason) == (True, -1, EMPTY_RANGE)
+    assert reply.canceled is True
+    assert reply.watch_id == -1
+    assert reply.cancel_reason == EMPTY_RANGE
 
 
 def test_stream_continues_after_a_refused_creation(wire, prefix):
@@ -91,8 +104,13 @@ def test_cancel(wire, prefix):
     revision = wire.put(prefix + b"other").header.revision
     stream.cancel(0)
     reply = stream.receive()
-    assert (reply.created, reply.canceled, reply.watch_id, reply.cancel_reason) == (False, True, 0, "")
-    assert (reply.header.revision, reply.compact_revision, list(reply.events)) == (revision, 0, [])
+    assert reply.created is False
+    assert reply.canceled is True
+    assert reply.watch_id == 0
+    assert reply.cancel_reason == ""
+    assert reply.header.revision == revision
+    assert reply.compact_revision == 0
+    assert list(reply.events) == []
 
 
 def test_no_event_follows_a_cancel(wire, prefix):

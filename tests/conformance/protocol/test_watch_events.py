@@ -5,8 +5,10 @@ import pytest
 from tests.conformance.wire import WatchStream, end_of, op_delete, op_put
 from tests.support.timing import TooSlow
 
-PUT, DELETE = 0, 1
-NOPUT, NODELETE = 0, 1
+PUT = 0
+DELETE = 1
+NOPUT = 0
+NODELETE = 1
 
 
 @pytest.fixture
@@ -20,15 +22,21 @@ def stream(wire, prefix) -> WatchStream:
 def test_put_event_is_the_whole_record(wire, prefix, stream, lease):
     wire.put(prefix, b"v", lease=lease())
     [event] = stream.receive().events
-    assert (event.type, event.kv) == (PUT, wire.get(prefix))
+    assert event.type == PUT
+    assert event.kv == wire.get(prefix)
 
 
 def test_delete_event_has_only_key_and_revision(wire, prefix, stream, lease):
     wire.put(prefix, b"v", lease=lease())
     revision = wire.delete(prefix).header.revision
     event = stream.events(2)[1]
-    assert (event.type, event.kv.key, event.kv.mod_revision) == (DELETE, prefix, revision)
-    assert (event.kv.create_revision, event.kv.version, event.kv.value, event.kv.lease) == (0, 0, b"", 0)
+    assert event.type == DELETE
+    assert event.kv.key == prefix
+    assert event.kv.mod_revision == revision
+    assert event.kv.create_revision == 0
+    assert event.kv.version == 0
+    assert event.kv.value == b""
+    assert event.kv.lease == 0
 
 
 def test_header_has_the_revision_of_the_event(wire, prefix, stream):
@@ -105,7 +113,8 @@ def test_previous_values(wire, prefix):
     wire.delete(prefix)
     created, changed, deleted = stream.events(3)
     assert not created.HasField("prev_kv")
-    assert (changed.prev_kv.value, changed.prev_kv.version) == (b"1", 1)
+    assert changed.prev_kv.value == b"1"
+    assert changed.prev_kv.version == 1
     assert deleted.prev_kv == before
 
 
@@ -116,7 +125,8 @@ def test_previous_value_is_absent_if_it_was_compacted(compacting, prefix):
     stream = compacting.watch()
     stream.create(prefix, start_revision=revision, prev_kv=True)
     [event] = stream.events(1)
-    assert (event.kv.value, event.HasField("prev_kv")) == (b"2", False)
+    assert event.kv.value == b"2"
+    assert event.HasField("prev_kv") is False
 
 
 @pytest.fixture
@@ -144,7 +154,8 @@ def test_large_response_comes_whole_unless_asked(wire, large):
     stream.create(large, end_of(large), prev_kv=True)
     wire.delete(large, end_of(large))
     response = stream.receive()
-    assert (len(response.events), response.fragment) == (5, False)
+    assert len(response.events) == 5
+    assert response.fragment is False
 
 
 def test_small_response_is_not_split(wire, prefix):
@@ -152,7 +163,8 @@ def test_small_response_is_not_split(wire, prefix):
     stream.create(prefix, end_of(prefix), fragment=True)
     wire.txn(success=[op_put(prefix + b"%d" % number) for number in range(50)])
     response = stream.receive()
-    assert (len(response.events), response.fragment) == (50, False)
+    assert len(response.events) == 50
+    assert response.fragment is False
 
 
 @pytest.mark.real_time("etcd does not split events that have to wait for the confirmation of their watcher")

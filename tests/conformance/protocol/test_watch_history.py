@@ -74,11 +74,17 @@ def test_compacted_start_is_created_and_then_cancelled(compacting, prefix):
     compacting.compact(at)
     stream = compacting.watch()
     created = stream.create(prefix, start_revision=old)
-    assert (created.canceled, created.watch_id, created.compact_revision) == (False, 0, 0)
+    assert created.canceled is False
+    assert created.watch_id == 0
+    assert created.compact_revision == 0
     cancelled = stream.receive()
-    assert (cancelled.created, cancelled.canceled, cancelled.watch_id) == (False, True, 0)
-    assert (cancelled.compact_revision, cancelled.header.revision) == (at, 0)
-    assert (cancelled.cancel_reason, list(cancelled.events)) == ("", [])
+    assert cancelled.created is False
+    assert cancelled.canceled is True
+    assert cancelled.watch_id == 0
+    assert cancelled.compact_revision == at
+    assert cancelled.header.revision == 0
+    assert cancelled.cancel_reason == ""
+    assert list(cancelled.events) == []
 
 
 def test_start_at_the_compacted_revision_is_allowed(compacting, prefix):
@@ -105,7 +111,9 @@ def test_negative_start(compacting, prefix, expected):
     stream = compacting.watch()
     reply = stream.create(prefix, start_revision=-1)
     if expected("watch: negative start_revision") == "one reply":
-        assert (reply.canceled, reply.watch_id, reply.cancel_reason) == (True, -1, COMPACTED)
+        assert reply.canceled is True
+        assert reply.watch_id == -1
+        assert reply.cancel_reason == COMPACTED
     else:
         assert not reply.canceled
         assert stream.receive().compact_revision > 0
@@ -131,7 +139,9 @@ def test_progress_of_a_synced_stream(wire, prefix):
         return stream.receive()
 
     response = until(answered, "progress")
-    assert (response.watch_id, response.header.revision, list(response.events)) == (-1, revision, [])
+    assert response.watch_id == -1
+    assert response.header.revision == revision
+    assert list(response.events) == []
     assert not response.created
     assert not response.canceled
 
@@ -178,11 +188,14 @@ def test_progress_notification(fresh, server_kind):
     stream.create(b"k", progress_notify=True, watch_id=4)
     stream.create(b"k")
     notice = stream.receive()
-    assert (notice.watch_id, notice.header.revision, list(notice.events)) == (4, revision, [])
+    assert notice.watch_id == 4
+    assert notice.header.revision == revision
+    assert list(notice.events) == []
     revision = wire.put(b"k").header.revision
     assert {stream.receive().watch_id for _ in range(2)} <= {0, 4}
     following = until(lambda: (m := stream.receive()) and not m.events and m, "the notice after the events")
-    assert (following.watch_id, following.header.revision) == (4, revision)
+    assert following.watch_id == 4
+    assert following.header.revision == revision
 
 
 def test_watch_resumes_over_a_restart_of_the_server(fresh):

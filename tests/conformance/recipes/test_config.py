@@ -55,7 +55,8 @@ def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
             with pytest.raises(coord.ConfigInvalid, match="level: Input should be less than 100"):
                 await mine.update({"level": 100})
             await mine.rollback(made.revision)
-            assert (await mine.diff(made.revision), len(await mine.history())) == ((), 7)
+            assert await mine.diff(made.revision) == ()
+            assert len(await mine.history()) == 7
             await asyncio.to_thread(until, lambda: reported and reported[-1].new == made.new, "the callback was told")
 
     asyncio.run(main())
@@ -111,7 +112,8 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
         server.stop()
     with coord.connect(server.endpoint, timeout=1.0) as client:
         with client.config("/app/", Settings, cache_file=cache) as config:
-            assert (config.current, config.stale) == (Settings(1), True)
+            assert config.current == Settings(1)
+            assert config.stale is True
             with pytest.raises((coord.CallTimeout, coord.Unavailable)):
                 config.update({"level": 4})
             server.start()
@@ -135,11 +137,13 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         server.lose_data()
         server.start()
         until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
-        assert (config.current, view.pick().address) == (Settings(1, 2), "a:1")
+        assert config.current == Settings(1, 2)
+        assert view.pick().address == "a:1"
         until(lambda: any(each.check == "config" for each in client.doctor()), "doctor reports it")
         assert "lost level, twin" in config.check({"level": None})[-1]
         config.update_stored(config.kept)
-        assert (config.error, config.stored().texts) == (None, {"level": "1", "twin": "2"})
+        assert config.error is None
+        assert config.stored().texts == {"level": "1", "twin": "2"}
 
 
 def test_another_process_publishes_the_schema_again(client: coord.Client, other: coord.Client) -> None:

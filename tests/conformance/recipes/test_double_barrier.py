@@ -28,7 +28,8 @@ def test_parties_enter_and_leave_together(client: coord.Client, other: coord.Cli
     for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
     for turn in range(2):
-        first_in, first_out = log.index(f"in {turn}"), log.index(f"out {turn}")
+        first_in = log.index(f"in {turn}")
+        first_out = log.index(f"out {turn}")
         assert log[:first_in].count(f"comes {turn}") == 3
         assert log[:first_out].count(f"leaves {turn}") == 3
     assert not stored(client)

@@ -52,7 +52,8 @@ def stands(election: Election, count: int) -> None:
 def test_leaders_follow_each_other_and_are_observed(
     client: coord.Client, other: coord.Client, watcher: Watcher
 ) -> None:
-    election, rival = client.election("cron"), other.election("cron")
+    election = client.election("cron")
+    rival = other.election("cron")
     with election.lead("a") as leader:
         assert leader.state is LeaseState.HELD
         leader.proclaim("a2")
@@ -60,7 +61,8 @@ def test_leaders_follow_each_other_and_are_observed(
         stands(election, 2)
         found = rival.leader()
         assert found is not None
-        assert (found.text, found.term) == ("a2", leader.term)
+        assert found.text == "a2"
+        assert found.term == leader.term
     after = waiting()
     assert after.term > leader.term
     assert rival.resign() is True

@@ -83,7 +83,8 @@ def outcome(f: AnyClient, job_id: str, timeout: float) -> tuple[str, str]:
     else:
         return "done", ""
 
-    assert (error.name, error.job) == ("mail", job_id)
+    assert error.name == "mail"
+    assert error.job == job_id
     return error.cause, error.reason
 
 

@@ -90,7 +90,8 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
     client: coord.Client, other: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]]
 ) -> None:
     """A waiter of each kind arrives before and after each step. Each must see the adopter's last write."""
-    lock, joins = other.lock("stock", timeout=PATIENCE), []
+    lock = other.lock("stock", timeout=PATIENCE)
+    joins = []
 
     def read() -> str:
         with lock:

@@ -12,8 +12,11 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 2  # the minimum TTL with etcd's default election timeout
 
-JOINED, UPDATED, LEFT = MonitorEventKind.JOINED, MonitorEventKind.UPDATED, MonitorEventKind.LEFT
-VANISHED, MISSED = MonitorEventKind.VANISHED, MonitorEventKind.MISSED
+JOINED = MonitorEventKind.JOINED
+UPDATED = MonitorEventKind.UPDATED
+LEFT = MonitorEventKind.LEFT
+VANISHED = MonitorEventKind.VANISHED
+MISSED = MonitorEventKind.MISSED
 
 
 def take(events: Iterator[MonitorEvent], count: int) -> list[tuple[MonitorEventKind, str]]:

@@ -18,7 +18,8 @@ def wait_for_waiter(client: coord.Client, kind: str) -> None:
 
 
 def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, other: coord.Client) -> None:
-    producer, consumer = client.queue("mail"), other.queue("mail")
+    producer = client.queue("mail")
+    consumer = other.queue("mail")
     producer.put(0)
     producer.put_many(range(1, 40))
     producer.put("later", priority=255, delay=0.3)
@@ -40,7 +41,8 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     wait_for_waiter(client, "line")
     client.lease.revoke(job.lease)
     again = waiting()
-    assert (again.id, again.attempts) == (job.id, 2)
+    assert again.id == job.id
+    assert again.attempts == 2
     with pytest.raises(coord.JobLost):
         job.ack()
     assert again.lost.wait(PATIENCE)
@@ -54,7 +56,8 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
 
 def work_off(client: coord.Client) -> int:
     """Process 100 jobs, some of which fail once, and return the size of the largest batch."""
-    mail, fences = client.queue("mail", backoff=0), dict[tuple[int, int], int]()
+    mail = client.queue("mail", backoff=0)
+    fences = dict[tuple[int, int], int]()
 
     def handle(job: coord.Job) -> None:
         fences[job.item, job.attempts] = job.fence
@@ -65,7 +68,8 @@ def work_off(client: coord.Client) -> int:
         mail.put(number, unique_key=str(number))
     worker = mail.consume(handle, concurrency=200).start()
     mail.join(PATIENCE)
-    assert (worker.stop(), worker.error) == (True, None)
+    assert worker.stop() is True
+    assert worker.error is None
     assert fences.keys() == {(n, 1) for n in range(100)} | {(n, 2) for n in range(0, 100, 10)}
     assert all(fences[n, 1] < fences[n, 2] for n in range(0, 100, 10))
     assert not client.range("coord/queues/mail/unique/", prefix=True).items
@@ -82,14 +86,17 @@ def test_batches_shrink_to_the_limit_of_the_server(fresh_server: Callable[..., S
 
 
 def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Client, server_kind: str) -> None:
-    mail, running, go_on = client.queue("mail"), threading.Event(), threading.Event()
+    mail = client.queue("mail")
+    running = threading.Event()
+    go_on = threading.Event()
     mail.put("x")
 
     def handle(job: coord.Job) -> None:
         running.set()
         go_on.wait(2 * PATIENCE)
 
-    worker, watches = mail.consume(handle).start(), client._backend._hub._inboxes
+    worker = mail.consume(handle).start()
+    watches = client._backend._hub._inboxes
     assert running.wait(PATIENCE)
     if server_kind != "cluster":  # its faults can fail the probe
         assert (len(watches) > 1) == server_kind.startswith("etcd")  # one watcher is for cancellations

@@ -19,7 +19,9 @@ from tests.support.waiting import until
 
 TTL = 2  # the minimum TTL with etcd's default election timeout
 
-JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
+JOINED = ChangeKind.JOINED
+UPDATED = ChangeKind.UPDATED
+LEFT = ChangeKind.LEFT
 
 
 class Listener:
@@ -55,8 +57,12 @@ def test_register_update_deregister(client: coord.Client, other: coord.Client) -
     assert other.instances("orders") == ()
     with client.register("orders", "a:1", metadata={"v": "1"}, weight=2, zone="z", ttl=TTL) as made:
         (found,) = other.instances("orders")
-        assert (found.service, found.id, found.address) == ("orders", made.instance.id, "a:1")
-        assert (found.metadata, found.weight, found.zone) == ({"v": "1"}, 2, "z")
+        assert found.service == "orders"
+        assert found.id == made.instance.id
+        assert found.address == "a:1"
+        assert found.metadata == {"v": "1"}
+        assert found.weight == 2
+        assert found.zone == "z"
         listener.hears((JOINED, "a:1"))
         made.update(address="a:2", weight=0)
         listener.hears((JOINED, "a:1"), (UPDATED, "a:2"))

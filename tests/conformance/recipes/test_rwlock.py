@@ -6,7 +6,8 @@ import coord
 
 
 def test_readers_share_and_writers_do_not(client: coord.Client, other: coord.Client) -> None:
-    mine, theirs = client.rwlock("stock"), other.rwlock("stock")
+    mine = client.rwlock("stock")
+    theirs = other.rwlock("stock")
     with mine.read(), theirs.read():
         assert mine.write().acquire(blocking=False) is False
         assert [each.holds for each in theirs.contenders()] == [True, True]

@@ -208,7 +208,8 @@ def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
 
 
 def test_job_control_in_a_terminal(server: ServerProcess, prefix: bytes) -> None:
-    script, bash = shutil.which("script"), shutil.which("bash")
+    script = shutil.which("script")
+    bash = shutil.which("bash")
     if script is None or bash is None:
         pytest.skip("script or bash is missing: apt-get install bsdutils bash")
     name = prefix.decode() + "jobs"

@@ -144,7 +144,9 @@ async def loss_callback(client: Any, other: coord.Client) -> Steps:
 
 async def first_call(client: Any, _other: coord.Client) -> Steps:
     """The client has neither a connection nor a thread when the shortage begins."""
-    lock, begun, guards = client.lock("first"), threading.Event(), []
+    lock = client.lock("first")
+    begun = threading.Event()
+    guards = []
 
     async def acquire() -> None:
         await until(begun.is_set)

@@ -72,7 +72,8 @@ EXAMPLES = examples()
 def test_examples_in_docstrings_run(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run them as ``python`` does, or as ``python -m asyncio``, which allows top-level `await`."""
     # `serving` refuses a process with two ports, and pytest-rerunfailures listens on one in pytest's main process.
-    listeners, unrelated = listening.listeners, listening.listeners()
+    listeners = listening.listeners
+    unrelated = listening.listeners()
     monkeypatch.setattr(listening, "listeners", lambda: [each for each in listeners() if each not in unrelated])
     names: dict[str, object] = {"__name__": "__main__"}
     with asyncio.Runner() as runner:

@@ -110,7 +110,8 @@ def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerPr
 
 def test_a_restored_receipt_does_not_confirm_a_later_write(etcd: ServerProcess) -> None:
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
-        counter, queue = client.counter("visits"), client.queue("jobs")
+        counter = client.counter("visits")
+        queue = client.queue("jobs")
 
         def write() -> tuple[int, int]:
             queue.put(b"job")

@@ -89,7 +89,8 @@ def test_lose_reply_affects_only_the_next_write(server: FaultyServer, client: co
             held.put("a", "3")
     counter = client.counter("n")
     server.lose_reply()
-    assert (counter.add(), counter.get()) == (1, 1)
+    assert counter.add() == 1
+    assert counter.get() == 1
 
 
 def test_a_suspended_server_answers_afterwards(server: FaultyServer, client: coord.Client) -> None:

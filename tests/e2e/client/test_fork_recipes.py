@@ -34,7 +34,8 @@ def test_a_child_inherits_nothing_and_the_parent_keeps_everything(shared: Server
         timeout=90,
         check=False,
     )
-    assert (ended.returncode, ended.stdout) == (0, "whole\n"), ended.stdout + ended.stderr
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert ended.stdout == "whole\n", ended.stdout + ended.stderr
     with coord.connect(shared.endpoint) as client:
         assert client.lease.list() == ()
 
@@ -75,7 +76,9 @@ def test_two_event_loops_in_one_process_hold_everything(shared: ServerProcess) -
         timeout=90,
         check=False,
     )
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "[]\n", "")
+    assert ended.returncode == 0
+    assert ended.stdout == "[]\n"
+    assert ended.stderr == ""
     with coord.connect(shared.endpoint) as client:
         assert client.lease.list() == ()
 

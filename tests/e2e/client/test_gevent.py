@@ -93,7 +93,8 @@ def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin:
         text=True,
         check=False,
     )
-    assert (done.returncode, done.stdout) == (0, "[0, 1, 2] ['x']\n"), done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout == "[0, 1, 2] ['x']\n", done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(

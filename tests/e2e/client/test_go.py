@@ -147,7 +147,8 @@ def test_we_find_what_go_registers(client: coord.Client, peer: Peer, name: str) 
     with client.discover(name, layout="go") as view:
         endpoint = peer("serve", name, "10.0.0.9:80")
         instance = view.pick(timeout=30)
-        assert (instance.address, instance.id) == ("10.0.0.9:80", "10.0.0.9:80")
+        assert instance.address == "10.0.0.9:80"
+        assert instance.id == "10.0.0.9:80"
         assert instance.metadata == {"zone": "a<b", "weight": "3"}
         assert client.instances(name, layout="go") == (instance,)
         endpoint.tell("go")

@@ -82,7 +82,8 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
             coord.connect(server.endpoint, timeout=20) as client,
         ):
             until(lambda: "Booting worker" in master.text, "the workers are there")
-            lock, (instance,) = client.lock("master").holder(), client.instances("web")
+            lock = client.lock("master").holder()
+            (instance,) = client.instances("web")
             assert lock is not None
             workers = leases_of_workers(port.number, 2)
             assert len({lock.lease, *workers.values()}) == 3
@@ -91,7 +92,8 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
             os.kill(first, signal.SIGTERM)
             until(lambda: workers[first] not in client.lease.list(), "its lease is gone")
             leases_of_workers(port.number, 2)
-            assert (client.lock("master").holder(), client.instances("web")) == (lock, (instance,))
+            assert client.lock("master").holder() == lock
+            assert client.instances("web") == (instance,)
             master.signal(signal.SIGTERM)
             assert master.end(30) == 0, master.text
             assert client.lease.list() == ()

@@ -78,4 +78,5 @@ def test_no_child_gets_its_parents_lock(
     script = tmp_path / "program.py"
     script.write_text(PROGRAM.format(on_import=on_import, in_main=in_main, independent=len(expected.split()) == 3))
     done = subprocess.run([sys.executable, script, protected], capture_output=True, text=True, timeout=100, check=False)
-    assert (done.returncode, done.stdout.split()) == (0, expected.split()), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == expected.split(), done.stderr

@@ -81,7 +81,8 @@ async def handover(client: Any) -> Steps:
         held = await do(client.adopt(await do(held.detach(ttl=SECONDS))).acquire())
     yield
     key = await do(client.get(held.key))
-    assert (key.create_revision, key.lease) == (fence, held.lease)
+    assert key.create_revision == fence
+    assert key.lease == held.lease
     await do(held.release())
 
 
@@ -229,7 +230,8 @@ async def eventually(client: Any, read: Callable[[], Any], is_done: Callable[[An
 
 async def play(scenario: Scenario, client: Any, relay: Relay, nth: int) -> bool:
     """Run a scenario with its `nth` write withheld. Return False if it has no such write."""
-    writes, later_requests = itertools.count(), itertools.count()
+    writes = itertools.count()
+    later_requests = itertools.count()
 
     def withholds(request: Request) -> bool:
         # A real copy arrives only once. If it kept arriving, it would recreate its key faster than a client can act.

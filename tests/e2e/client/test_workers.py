@@ -97,7 +97,8 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
         worker.terminate()
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
         assert (tmp_path / "done").read_text() == "1 "
-        assert (work.depth().ready, work.depth().total) == (1, 1)
+        assert work.depth().ready == 1
+        assert work.depth().total == 1
 
 
 @pytest.mark.parametrize("style", ["blocking", "asyncio"])
@@ -105,7 +106,8 @@ def test_sigterm_stops_all_workers_together(
     fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path, style: str
 ) -> None:
     with coord.connect((server := fresh_server()).endpoint) as client:
-        work, other = client.queue("work"), client.queue("other")
+        work = client.queue("work")
+        other = client.queue("other")
         worker = start(server.endpoint, style, grace=PATIENCE, ttl=30)
         until(lambda: len(client.range("coord/queues/", prefix=True).items) == 2, "both workers are idle")
         work.put({"number": 0, "seconds": 2, "fails": False})
@@ -115,7 +117,8 @@ def test_sigterm_stops_all_workers_together(
         other.put({"number": 2, "seconds": 0, "fails": False}, delay=1)
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
         assert (tmp_path / "done").read_text() == "0 1 "
-        assert (work.depth().total, other.depth().total) == (0, 1)
+        assert work.depth().total == 0
+        assert other.depth().total == 1
 
 
 def wait_for_depth(work: coord.Queue, left: int) -> None:
@@ -124,7 +127,9 @@ def wait_for_depth(work: coord.Queue, left: int) -> None:
 
 @pytest.mark.slow
 def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_path: Path) -> None:
-    chance, faults, styles = random.Random(0), Counter[str](), ["blocking", "asyncio"] * 4
+    chance = random.Random(0)
+    faults = Counter[str]()
+    styles = ["blocking", "asyncio"] * 4
     with (
         running_cluster("bundled" if server_kind == "cluster" else server_kind) as members,
         coord.connect(url := ",".join(each.endpoint for each in members), timeout=PATIENCE) as client,

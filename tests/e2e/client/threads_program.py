@@ -188,7 +188,9 @@ def start(run: Any, coroutine: object) -> threading.Thread:
 
 
 def disturb(seed: int, seconds: float) -> None:
-    interval, thresholds, rng = sys.getswitchinterval(), gc.get_threshold(), random.Random(seed)
+    interval = sys.getswitchinterval()
+    thresholds = gc.get_threshold()
+    rng = random.Random(seed)
     sys.setswitchinterval(1e-6)
     gc.freeze()
     gc.callbacks.append(switch_in_collection)

@@ -129,7 +129,8 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
     for number, value in enumerate(values):
         lease = client.lease.grant(600).id
         raw = value[:150] + b"%d" % number
-        name, text = raw.decode(errors="replace"), value.decode(errors="replace")[:100_000]
+        name = raw.decode(errors="replace")
+        text = value.decode(errors="replace")[:100_000]
         quoted = quote(name, safe="")
         owner = {"host": text, "task": text, "pid": 10**30, "since": float("inf")}
         run = {"outcome": "failed", "by": owner, "began": -1e99, "ended": float("nan"), "error": text}

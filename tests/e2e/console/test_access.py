@@ -116,7 +116,8 @@ def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
 
 def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(fresh_server, tmp_path):
     authority = Authority(tmp_path / "ca")
-    (cert, key), tls = authority.issue("server"), authority.tls("root")
+    (cert, key) = authority.issue("server")
+    tls = authority.tls("root")
     flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
     with closing(Port()) as port:
         url = f"https://127.0.0.1:{port.number}"
@@ -158,7 +159,8 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
                 assert browser.post("login", data=form | {"token": "wrong"}).status_code == 401
                 form = hidden_fields(browser.post("login", data=form | {"token": TOKEN}).text)
                 page = browser.post("login", data=form | {"user": "root", "password": "secret"})
-                assert (str(page.url), "Read-only" in page.text) == (url + "queue?name=mail", True)
+                assert str(page.url) == url + "queue?name=mail"
+                assert "Read-only" in page.text
                 with coord.connect(store.endpoints, user="root", password="secret") as root:
                     root.auth.disable()
                 until(lambda: "needs a cluster with users" in browser.get("keys").text, "the console refuses")

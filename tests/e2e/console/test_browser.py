@@ -100,7 +100,8 @@ def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, clie
 
 def test_a_deadlock_appears_and_is_broken(url, client, visit):
     page = visit(url, "")
-    first, second = client.lease.grant(60).id, client.lease.grant(60).id
+    first = client.lease.grant(60).id
+    second = client.lease.grant(60).id
     for lease, name, pid in ((first, "left", 1), (second, "right", 2), (first, "right", 1), (second, "left", 2)):
         contend(client, lease, name, "host", pid)
     client.put("bystander", lease=second)
@@ -242,7 +243,8 @@ def test_another_local_server_does_not_receive_the_cookie(sample, visit):
 def test_pages_are_accessible(sample, visit):
     url, client = sample
     axe_script = Axe().axe_script
-    page, root = visit(url, ""), url.partition("?")[0]
+    page = visit(url, "")
+    root = url.partition("?")[0]
     page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # refreshing slows axe down
 
     def check_accessibility() -> None:
@@ -266,7 +268,8 @@ def test_pages_are_accessible(sample, visit):
 
 def test_pages_run_no_stored_script(sample, visit):
     url, client = sample
-    page, root = visit(url, ""), url.partition("?")[0]
+    page = visit(url, "")
+    root = url.partition("?")[0]
     for path in hostile_data(client, [HTML]):
         load(page, root + path)
         assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0

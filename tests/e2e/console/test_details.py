@@ -112,4 +112,5 @@ def test_an_instance_shows_its_process_and_is_found_by_it(store):
         assert loaded(browser, "service?name=orders").count(process) == 1
 
         found = section(loaded(browser, f"service?name=orders&q=pid {os.getpid()}"), "Instances")
-        assert ("<b>a:1<" in found, "<b>b:1<" in found) == (True, False)
+        assert "<b>a:1<" in found
+        assert ("<b>b:1<" in found) is False

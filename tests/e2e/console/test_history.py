@@ -38,7 +38,8 @@ def store(fresh_server) -> Iterator[coord.Client]:
 def replays(monkeypatch) -> list[str | None]:
     """The names of the replays so far. Overlapping ones are listed as "overlap"."""
     names: list[str | None] = []
-    original, running = coord.aio.Client.history, asyncio.Lock()
+    original = coord.aio.Client.history
+    running = asyncio.Lock()
 
     async def history(self: coord.aio.Client, name: str | None, **options: Any) -> Any:
         names.append("overlap" if running.locked() else name)
@@ -57,7 +58,8 @@ def rows(page: str, title: str) -> list[str]:
 
 def hold_in_turn(client: coord.Client, name: str) -> None:
     """web-2 waits for web-1, and still holds the lock."""
-    first, second = client.lease.grant(600).id, client.lease.grant(600).id
+    first = client.lease.grant(600).id
+    second = client.lease.grant(600).id
     contend(client, first, name, "web-1", 401)
     contend(client, second, name, "web-2", 400)
     client.lease.revoke(first)
@@ -78,7 +80,8 @@ def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
         if store.history().has_times:
             assert not rows(earlier, "Holders and waiters")
         else:
-            assert ("Timeline by revision" in page, "does not record" in earlier) == (True, True)
+            assert "Timeline by revision" in page
+            assert "does not record" in earlier
 
 
 def test_a_change_of_leader_links_to_the_events_around_it(store):
@@ -108,7 +111,8 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
         assert names("q=web-2") == names("q=(pid 401") == names("name=invoices") == {"invoices"}
         assert names("group=changes") == {"/app/"}
         if store.history().has_times:
-            assert (names("since=1h"), names("until=2001-01-01 03:12")) == (names(""), set())
+            assert names("since=1h") == names("")
+            assert names("until=2001-01-01 03:12") == set()
         assert "is not a time" in loaded(browser, "history?since=yesterday")
         assert "dear ana" in follow(browser, loaded(browser, "history"), "Show job")
 
@@ -206,14 +210,17 @@ def test_an_earlier_time_extends_the_replay(monkeypatch):
 )
 def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_time: bool):
     for seed in range(20):
-        choose, now, events = random.Random(seed).choice, 1e9, list[HistoryEvent]()
+        choose = random.Random(seed).choice
+        now = 1e9
+        events = list[HistoryEvent]()
         for revision in range(timeline.MAX_TENURES + 10):
             now += (step := choose(steps)) or 0
             events.append(HistoryEvent(revision, "lock", "a", "", "", time=now, clock="" if step is None else "server"))
         tenures = [Tenure("lock", "a", f"{a.revision:03}", 1, a, a, b) for a, b in pairwise(events)]
         drawn = timeline.lay_out(tenures[::-1], None, None)
         assert drawn is not None
-        assert (drawn.over_time, len(drawn.lanes)) == (over_time, timeline.MAX_TENURES)
+        assert drawn.over_time == over_time
+        assert len(drawn.lanes) == timeline.MAX_TENURES
         bars = [bar for (bar,) in drawn.lanes.values()]
         assert all(0 <= a.x <= round(a.x + a.width, 2) <= b.x <= 100 for a, b in pairwise(bars))
 

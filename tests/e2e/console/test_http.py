@@ -75,7 +75,8 @@ def test_a_value_that_a_running_process_would_reject_is_refused(store):
                 browser.post("actions/save-field", data=form),
                 browser.get(f"actions/rollback?name=/app/&to={typo}"),
             ):
-                assert (response.status_code, "(for web-1)" in response.text) == (400, True)
+                assert response.status_code == 400
+                assert "(for web-1)" in response.text
             assert "no running process has a field" in loaded(browser, "actions/save-field?name=/app/&field=x&value=1")
     assert store.get("/app/workers").text == "4"
 
@@ -171,7 +172,8 @@ def test_the_actions_of_queues_jobs_and_services(store):
         form = hidden_fields(loaded(browser, f"actions/{action}"))
         browser.post(f"actions/{action}", data=form | fields).raise_for_status()
 
-    mail, job = store.queue("mail"), store.periodic_job("backup")
+    mail = store.queue("mail")
+    job = store.periodic_job("backup")
     add_dead_job(store, "mail", "dead", "reason")
     mail.put("waiting")
     with mounted(store) as browser:
@@ -182,7 +184,8 @@ def test_the_actions_of_queues_jobs_and_services(store):
         confirm("run-job?name=backup")
         assert job.status().run_requested
         confirm("purge?name=mail&dead=1")
-        assert (mail.depth().dead, mail.depth().queued) == (0, 1)
+        assert mail.depth().dead == 0
+        assert mail.depth().queued == 1
         confirm("purge?name=mail")
         assert not mail.depth().queued
         confirm("drain?name=orders", reason="migration", duration="1h")
@@ -291,7 +294,8 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
 
         def log_in(user: str, password: str) -> httpx2.Client:
             browser = stack.enter_context(httpx2.Client(base_url=url.partition("?")[0], follow_redirects=True))
-            form, before = hidden_fields(browser.get(url).text), dict(browser.cookies)
+            form = hidden_fields(browser.get(url).text)
+            before = dict(browser.cookies)
             browser.post("login", data=form | {"user": user, "password": password})
             assert httpx2.get(browser.base_url, cookies=before).status_code == 401
             return browser
@@ -336,7 +340,8 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
         add_dead_job(team, "--key", "item", "reason")
         run_command_of("retry?name=--key")
         run_command_of("pause-queue?name=--key")
-        assert (team.queue("--key").depth().queued, team.queue("--key").is_paused()) == (1, True)
+        assert team.queue("--key").depth().queued == 1
+        assert team.queue("--key").is_paused() is True
         run_command_of(f"cancel?name=--key&id={team.queue('--key').waiting().jobs[0].id}")
         assert not team.queue("--key").depth().queued
         run_command_of("drain?name=-h&instance=-i")

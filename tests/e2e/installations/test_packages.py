@@ -34,7 +34,8 @@ def test_the_wheel_contains_every_file_of_the_package(wheel: Path) -> None:
 
 @pytest.mark.slow
 def test_the_tutorial_runs_with_the_wheel_in_an_empty_environment(wheel: Path, tmp_path: Path) -> None:
-    venv, folder = tmp_path / "venv", tmp_path / "tutorial"
+    venv = tmp_path / "venv"
+    folder = tmp_path / "tutorial"
     folder.mkdir()
     uv("venv", "--python", sys.executable, venv)
     uv("pip", "install", "--python", venv, "--constraint", ROOT / "constraints.txt", f"{wheel}[console]")

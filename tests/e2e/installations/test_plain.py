@@ -24,7 +24,8 @@ MEMBER = SERVER.format("http") + " --initial-advertise-peer-urls=http://127.0.0.
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     project = tmp_path_factory.mktemp("project")
-    clone, venv = project / "coord", project / ".venv"
+    clone = project / "coord"
+    venv = project / ".venv"
     for name in (".editable", "coord", "recipes", "integrations"):
         shutil.copytree(ROOT / name, clone / name, symlinks=True)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):

@@ -101,7 +101,8 @@ class Load:
     """Send requests from several threads for the duration of the block, and fail if any of them fails."""
 
     def __init__(self, call: Call, *methods: str) -> None:
-        self._call, self._methods = call, methods
+        self._call = call
+        self._methods = methods
         self._answers: list[tuple[str, int]] = []
         self._errors: list[Exception] = []
         self._stop = threading.Event()
@@ -118,7 +119,8 @@ class Load:
 
     def reaches(self, pids: set[int]) -> None:
         """Wait until each of these processes has served a new request with each method."""
-        start, wanted = len(self._answers), {(method, pid) for method in self._methods for pid in pids}
+        start = len(self._answers)
+        wanted = {(method, pid) for method in self._methods for pid in pids}
         until(lambda: self._errors or wanted <= set(self._answers[start:]), f"{wanted} answer")
         self._check()
 

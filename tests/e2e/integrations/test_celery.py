@@ -221,7 +221,8 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
 
     If that task had adopted a lock, it acquires the lock normally the second time.
     """
-    first, second = shop.beat(PERIOD="0.3"), shop.beat(PERIOD="0.3")
+    first = shop.beat(PERIOD="0.3")
+    second = shop.beat(PERIOD="0.3")
     until_compete(client, 2)
     leader = until(lambda: next((each for each in (first, second) if each.said(SENDS)), None), "one beat sends")
     other = second if leader is first else first
@@ -250,7 +251,8 @@ def test_server_restarted(shop: Shop, server: ServerProcess) -> None:
 
 def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
     """A beat and a worker exit and leave no lease. The next beat does not resend tasks."""
-    first, worker = shop.beat(), shop.worker()
+    first = shop.beat()
+    worker = shop.worker()
     worker.wait_for("stock is free")
     worker.signal(signal.SIGTERM)  # Celery takes a few seconds to do this
     first.signal(signal.SIGTERM)
@@ -258,7 +260,8 @@ def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
     second = shop.beat()
     second.wait_for(LEADS)
     second.signal(signal.SIGTERM)
-    assert (second.end(), worker.end()) == (0, 0), worker.text
+    assert second.end() == 0, worker.text
+    assert worker.end() == 0, worker.text
     assert not second.said(SENDS)
     until(lambda: not client.lease.list(), "no lease is left")
 

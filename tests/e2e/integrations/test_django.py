@@ -117,5 +117,6 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         assert len(client.lease.list()) == 2
         for process in (command, master):
             process.signal(signal.SIGTERM)
-        assert (command.end(), master.end()) == (128 + signal.SIGTERM, 0), command.text + master.text
+        assert command.end() == 128 + signal.SIGTERM, command.text + master.text
+        assert master.end() == 0, command.text + master.text
         assert client.lease.list() == ()

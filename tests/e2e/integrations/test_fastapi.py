@@ -82,7 +82,8 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     with serving(tmp_path, client, endpoint, number=2) as uvicorn:
         port = port_of(client)
         status, answer = ask(port, "/reports/monday")
-        assert (status, "info" in answer) == (200, True)
+        assert status == 200
+        assert "info" in answer
         with client.lock("reports/monday"):
             assert ask(port, "/reports/monday")[0] == 409
             assert ask(port, "/reports/tuesday")[0] == 200

@@ -63,7 +63,8 @@ class OrdersStub:
                 _registered_method=True,
             )
 
-        self.Find, self.Pay = method("/shop.Orders/Find"), method("/shop.Orders/Pay")
+        self.Find = method("/shop.Orders/Find")
+        self.Pay = method("/shop.Orders/Pay")
 
 
 @pytest.fixture(scope="module")

@@ -122,7 +122,9 @@ class Proxy:
             problem = f"no {name} here: apt-get install nginx-light haproxy"
             pytest.fail(problem) if os.environ.get("CI") == "true" else pytest.skip(problem)
         kind = KINDS[name]
-        self.name, self._folder, self.file = name, folder, folder / f"{name}.conf"
+        self.name = name
+        self._folder = folder
+        self.file = folder / f"{name}.conf"
         with ExitStack() as stack:
             port = Port()
             stack.callback(port.close)

@@ -60,7 +60,8 @@ class Writer:
 
     def __init__(self, endpoints: str, number: int) -> None:
         self.written: list[Written] = []
-        self._endpoints, self._number = endpoints, number
+        self._endpoints = endpoints
+        self._number = number
         self._worker = Worker(self._run)
 
     def stop(self) -> None:
@@ -102,7 +103,8 @@ class Watcher:
     def __init__(self, name: str, target: str, seed: int, *, start: int = 1) -> None:
         """Watch from revision `start`."""
         self.told: list[Told] = []
-        self._name, self._target = name, target
+        self._name = name
+        self._target = target
         self._random = random.Random(seed)
         self._start = start
         self._next = start
@@ -212,7 +214,8 @@ class Holder:
         self.key = PREFIX + f"kept/{number}".encode()
         self.renewals = 0
         self.refused = False
-        self._endpoints, self._ttl = endpoints, ttl
+        self._endpoints = endpoints
+        self._ttl = ttl
         self._worker = Worker(self._run)
 
     def stop(self) -> None:
@@ -252,7 +255,8 @@ class Leaver:
 
     def __init__(self, endpoints: str, ttl: int, longer: int) -> None:
         self.pairs: dict[bytes, bytes] = {}
-        self._endpoints, self._ttls = endpoints, (ttl, longer)
+        self._endpoints = endpoints
+        self._ttls = (ttl, longer)
         self._worker = Worker(self._run)
 
     def stop(self) -> None:

@@ -45,13 +45,15 @@ class Soak:
         self.megabytes: list[float] = []  # of the first member, sampled every second
         self.kills = self.compactions = 0
         self.fences: list[int] = []
-        self._members, self._random = members, random.Random(seed)
+        self._members = members
+        self._random = random.Random(seed)
         self._kill_seconds = kill_seconds
         self._at = at = ",".join(member.endpoint for member in members)
         self._inside = threading.Lock()
         self._watchers = [Watcher(f"m{number}", member.target, seed + number) for number, member in enumerate(members)]
         self._recorders = [Recorder(at, "register", number, pause=0.3) for number in range(3)]
-        self._writer, self._leaver = Writer(at, 0), Leaver(at, 2, 6)
+        self._writer = Writer(at, 0)
+        self._leaver = Leaver(at, 2, 6)
         self._holders = [Holder(at, number, TTL) for number in range(2)]
         self._workers = [Worker(work) for work in (self._kill, self._measure, self._compact, self._lock, self._lock)]
 

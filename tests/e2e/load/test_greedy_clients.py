@@ -52,7 +52,8 @@ class Flood(NamedTuple):
 
     def send(self, connection: socket.socket) -> None:
         """Send all calls, ignoring the server's advertised limits."""
-        encoder, size = Encoder(), frames.PAYLOAD_MAX
+        encoder = Encoder()
+        size = frames.PAYLOAD_MAX
         with connection.makefile("wb", buffering=1 << 20) as out:
             out.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0))
             for stream in range(1, 2 * self.calls, 2):
@@ -110,7 +111,8 @@ def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
 
 
 def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> None:
-    http, streams = H2Connection(), range(1, 20, 2)
+    http = H2Connection()
+    streams = range(1, 20, 2)
     http.initiate_connection()
     for stream in streams:
         http.send_headers(stream, headers(methods.KV_RANGE))

@@ -31,7 +31,9 @@ class Cluster:
     """Connections to the leader and a follower."""
 
     def __init__(self, leader: Wire, follower: Wire, keys: int) -> None:
-        self.leader, self.follower, self.keys = leader, follower, keys
+        self.leader = leader
+        self.follower = follower
+        self.keys = keys
 
     def count(self) -> int:
         return self.leader.range(*ALL, count_only=True, serializable=True).count
@@ -49,7 +51,8 @@ class Cluster:
     @contextmanager
     def undisturbed(self, elections: int = 0) -> Iterator[None]:
         """Check that other clients of both members notice nothing but a delay."""
-        done, term = threading.Event(), self.leader.status().raftTerm
+        done = threading.Event()
+        term = self.leader.status().raftTerm
 
         def keep_asking(wire: Wire) -> float:
             slowest = 0.0

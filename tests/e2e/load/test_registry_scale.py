@@ -16,7 +16,9 @@ from tests.support import servers
 
 INSTANCES = 10_000
 WATCHERS = 100
-LEAVE, JOIN, UPDATE = 250, 250, 500
+LEAVE = 250
+JOIN = 250
+UPDATE = 500
 AT_ONCE = 100  # puts per transaction
 
 

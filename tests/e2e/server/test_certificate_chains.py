@@ -95,7 +95,8 @@ def listening(server_kind: str, chains: Chains) -> Iterator[ServerProcess]:
 
 @pytest.mark.parametrize("side", ["client", "peer"])
 def test_listeners(listening: ServerProcess, chains: Chains, side: str) -> None:
-    port, expected = listening.ports[side == "peer"].number, chains.accepted(listening.kind, "c")
+    port = listening.ports[side == "peer"].number
+    expected = chains.accepted(listening.kind, "c")
     if side == "client":
         expected |= WITHOUT_ALLOWED_CN
     request = b"GET /version HTTP/1.0\r\n\r\n" if (listening.kind, side) == ("etcd34", "peer") else HTTP2

@@ -310,5 +310,6 @@ def test_a_member_without_a_quorum_is_alive_but_not_ready() -> None:
         other.close()
         until(lambda: page("/health") == (503, '{"health":"false","reason":"RAFT NO LEADER"}\n'), "it has no leader")
         status, text = page("/readyz")
-        assert (status, "[-]linearizable_read failed: " in text) == (503, True)
+        assert status == 503
+        assert "[-]linearizable_read failed: " in text
         assert page("/livez")[0] == page("/health?serializable=true")[0] == 200

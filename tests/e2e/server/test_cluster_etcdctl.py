@@ -204,7 +204,8 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
 
 def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
     with Writer(cluster) as writer:
-        member, number = cluster.members["infra1"], cluster.ids()["infra1"]
+        member = cluster.members["infra1"]
+        number = cluster.ids()["infra1"]
         member.ports.append(Port())
         member.peer_url = f"http://127.0.0.1:{member.ports[-1].number}"
         # The member that moves may not learn of the commit, because the others already dial its new address.
@@ -234,7 +235,9 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
         removed = cluster.members.pop(lost)
         new = cluster.add("infra3")
         [row] = [row for row in cluster.table("member", "list").values() if row["STATUS"] == "unstarted"]
-        assert (row["NAME"], row["PEER ADDRS"], row["CLIENT ADDRS"]) == ("", new.peer_url, "")
+        assert row["NAME"] == ""
+        assert row["PEER ADDRS"] == new.peer_url
+        assert row["CLIENT ADDRS"] == ""
         new.start(flags=[], wait=False)
         new.wait_ready()
         assert sorted(cluster.ids()) == sorted(cluster.members)

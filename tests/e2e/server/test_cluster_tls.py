@@ -155,7 +155,8 @@ def test_certificates_are_renewed_without_a_restart(cluster: Cluster, tmp_path: 
     """The CA is rotated while members run: first both CAs are trusted, then only the new one."""
     first = cluster.members[0]
     cert = cluster.authority.home / "m0.pem"
-    before, old = shown(cluster, first), cert.read_bytes()
+    before = shown(cluster, first)
+    old = cert.read_bytes()
     new = Authority(tmp_path / "second")
     cert.write_bytes(new.issue("m0")[0].read_bytes())
     assert shown(cluster, first) == before, "the new certificate has no key yet"

@@ -207,7 +207,8 @@ class StatefulSet:
         self.spec = self.specs["StatefulSet", "coord"]
         self.pod = self.spec["template"]["spec"]
         [self.container] = self.pod["containers"]
-        self.host, self.namespace = host, namespace
+        self.host = host
+        self.namespace = namespace
 
     def kustomize(self) -> None:
         """Apply the patch in kustomization.yaml."""
@@ -265,7 +266,8 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
     members = StatefulSet(host)
     headless = members.specs["Service", members.spec["serviceName"]]
     budget = members.specs["PodDisruptionBudget", "coord"]
-    assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
+    assert headless["clusterIP"] == "None"
+    assert headless["publishNotReadyAddresses"] is True
     assert headless["selector"] == budget["selector"]["matchLabels"] == members.spec["template"]["metadata"]["labels"]
     assert budget["maxUnavailable"] < members.spec["replicas"] / 2
     assert members.spec["podManagementPolicy"] == "Parallel"
@@ -309,7 +311,8 @@ def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Ho
         assert [pod.run("sh", "-ec", each).stdout for each in requests] == ["200", "000"]
 
     spec = yaml.safe_load((DEPLOY / "kubernetes-app.yaml").read_text())["spec"]["template"]["spec"]
-    [app], [user, code] = spec["containers"], spec["volumes"]
+    [app] = spec["containers"]
+    [user, code] = spec["volumes"]
     sources = {user["name"]: user["secret"]["secretName"], code["name"]: code["configMap"]["name"]}
     mounts = {each["mountPath"]: host.volume(sources[each["name"]]) for each in app["volumeMounts"]}
     variables = VARIABLES | {each["name"]: each["value"] for each in app["env"]}

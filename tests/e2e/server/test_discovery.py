@@ -182,7 +182,8 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
         start(proxy, flags=["--proxy=on", initial, "--proxy-refresh-interval=100"])
         assert Call(proxy, "POST", "/v3/maintenance/status", "{}").answer().status == 404
         old_id = get(proxy, "/v2/stats/self").json["id"]
-        body, headers = json.dumps({"peerURLs": [new.peer_url]}), {"Content-Type": "application/json"}
+        body = json.dumps({"peerURLs": [new.peer_url]})
+        headers = {"Content-Type": "application/json"}
         assert Call(proxy, "POST", "/v2/members", body, headers).answer().status == 201
         start(new, flags=["--name=new", f"{initial},new={new.peer_url}", "--initial-cluster-state=existing"])
         until(lambda: new.endpoint in endpoints(proxy), "the proxy knows the new member")

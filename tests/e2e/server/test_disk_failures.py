@@ -131,4 +131,5 @@ def test_a_full_disk_does_not_kill_a_process_that_creates_a_database(small_disk:
         (small_disk / "other").write_bytes(bytes(13 << 20))
     command = [sys.executable, "-c", OPEN_DATABASE, str(small_disk)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert (ended.returncode, "BackendFailed" in ended.stderr) == (1, True)
+    assert ended.returncode == 1
+    assert "BackendFailed" in ended.stderr

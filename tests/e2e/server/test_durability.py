@@ -103,13 +103,15 @@ def write_unique_keys(endpoint: str, acknowledged: list[bytes], stop: threading.
 @pytest.mark.slow
 @pytest.mark.timeout(300 + 60 * KILLS)
 def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_are_killed() -> None:
-    chance, acknowledged = random.Random(SEED), list[bytes]()
+    chance = random.Random(SEED)
+    acknowledged = list[bytes]()
     with running_cluster("bundled", flags=[*QUICK, "--snapshot-count=200"]) as members:
         with ExitStack() as writers:
             for member in members * 2:
                 writers.callback(Worker(partial(write_unique_keys, member.endpoint, acknowledged)).stop)
             for kill in range(KILLS):
-                leader, enough = leader_of(members), len(acknowledged) + chance.randrange(50, 300)
+                leader = leader_of(members)
+                enough = len(acknowledged) + chance.randrange(50, 300)
                 until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called immediately
                 victims = [leader, *(member for member in members if member is not leader)][: 1 + kill % 3]
                 for member in victims:

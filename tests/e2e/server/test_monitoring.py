@@ -91,7 +91,9 @@ def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: 
             for address in (metrics, first.target):
                 assert {path: fetch(address, path)[0] for path in expected} == expected
             assert "\netcd_server_has_leader 0\n" in fetch(metrics, "/metrics")[1]
-            assert (read.done(), settings.done()) == (False, False)
+            assert read.done() is False
+            assert settings.done() is False
             second.start()
-            assert (read.result()[0], settings.result()[3]) == (200, SETTINGS)
+            assert read.result()[0] == 200
+            assert settings.result()[3] == SETTINGS
         assert fetch(metrics, "/readyz")[0] == 200

@@ -47,7 +47,8 @@ def documented(page: str, heading: str) -> list[str]:
 class Machine(ServerProcess):
     def __init__(self, name: str) -> None:
         super().__init__("bundled", peers=True, flags=[*FAST, f"--name={name}"])
-        self.name, self.data_dir = name, self.home / DATA_DIR.lstrip("/")
+        self.name = name
+        self.data_dir = self.home / DATA_DIR.lstrip("/")
         self._logged_before = 0
 
     def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> Self:
@@ -272,7 +273,8 @@ def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
     machine = machines[0]
     machine.peers = False
     machine.flags.append(f"--wal-dir={machine.home}/wal")
-    plain, clusters = machine.flags, []
+    plain = machine.flags
+    clusters = []
     for number, forced in enumerate((True, True, False, True, True)):
         with machine.start(flags=[*plain, f"--force-new-cluster={forced}"]).connect() as client:
             clusters.append(client.put(f"key/{number}", "x").header.cluster_id)

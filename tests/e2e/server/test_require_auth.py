@@ -29,7 +29,8 @@ class Secured:
     """A new server, and connections to it as the users root and shop."""
 
     def __init__(self, authority: Authority, stack: ExitStack) -> None:
-        self.authority, self.stack = authority, stack
+        self.authority = authority
+        self.stack = stack
         self.tls = {user: authority.tls(user) for user in ("root", "shop")}
         server = stack.enter_context(ServerProcess("bundled", probe=False))
         self.address = server.endpoint.removeprefix("http://")
@@ -72,7 +73,8 @@ def test_every_api_serves_only_root(server: Secured) -> None:
         assert (call.code(), call.details()) == REFUSAL, path
     for path, body in (("/v2/keys/", None), ("/v2/members", None), ("/v3/maintenance/status", "{}")):
         refused = server.http("shop", path, body)
-        assert (refused.status, refused.getheader("X-Etcd-Cluster-Id")) == (503, None)
+        assert refused.status == 503
+        assert refused.getheader("X-Etcd-Cluster-Id") is None
         assert ROOT_ONLY.text in refused.read().decode()
         assert server.http("root", path, body).status == 200
     assert {server.http("shop", path).status for path in ("/health", "/readyz", "/metrics")} == {200}

@@ -78,7 +78,8 @@ def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
     with coord.connect(shop, namespace="shpo/", timeout=PATIENCE) as client:
         with pytest.raises(PermissionDenied, match="for user shop on shpo/apples") as denied:
             client.put("apples", "1")
-        assert (denied.value.user, denied.value.keys) == ("shop", ("shpo/apples",))
+        assert denied.value.user == "shop"
+        assert denied.value.keys == ("shpo/apples",)
         with pytest.raises(PermissionDenied, match=r"for user shop on .*shpo/stock/"), client.lock("stock"):
             pass
         with pytest.raises(PermissionDenied, match="user shop on prefix shpo/a"), client.watch("a", prefix=True) as w:
@@ -105,7 +106,8 @@ def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys:
 def test_add_user_warns_of_an_overlap(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name, prefix, overlaps in (("middle", "x/y/", 0), ("inner", "x/y/z/", 1), ("outer", "x/", 2)):
         code, _, err = run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
-        assert (code, err.count("overlaps")) == (0, overlaps), err
+        assert code == 0, err
+        assert err.count("overlaps") == overlaps, err
 
 
 def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Path, capsys, monkeypatch) -> None:
@@ -126,9 +128,13 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
 
     def assert_refused(reason: str, *options: str) -> None:
         code, err = cluster("add-user", "bank", "--prefix=bank/", *options)
-        assert (code, reason in err, (copy / "bank").exists(), stray.auth.users()) == (2, True, False, ()), err
+        assert code == 2, err
+        assert reason in err, err
+        assert (copy / "bank").exists() is False, err
+        assert stray.auth.users() == (), err
 
-    copy, root = shutil.copytree(prod, tmp_path / "prod"), UserFolder.read((prod / "root").as_uri())
+    copy = shutil.copytree(prod, tmp_path / "prod")
+    root = UserFolder.read((prod / "root").as_uri())
     host = f"{NETWORK}.4:12379"
     cluster("add-member", f"d={host}", f"--config-dir={copy}", f"--data-dir={tmp_path}")
     alone = tmp_path / "alone.yaml"
@@ -153,11 +159,15 @@ def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture
     assert run(capsys, TIMEOUT, "put", "pears", "7")[0] == 0
     assert run(capsys, "--cacert=x", "get", "pears")[0] == 2
     with coord.connect(timeout=PATIENCE) as client:
-        assert (client.user, client.namespace, client.range("pears").items[0].text) == ("shop", b"shop/", "7")
+        assert client.user == "shop"
+        assert client.namespace == b"shop/"
+        assert client.range("pears").items[0].text == "7"
     for allowed in (False, True):
         with TestClient(Console(certificate_user=allowed, token="t" * 16), "http://localhost") as browser:
             page = browser.get("keys", params={"token": "t" * 16})
-        assert (page.is_success, "pears" in page.text, "shop/</b>" in page.text) == (allowed, allowed, allowed)
+        assert page.is_success == allowed
+        assert ("pears" in page.text) == allowed
+        assert ("shop/</b>" in page.text) == allowed
 
 
 @pytest.mark.parametrize("name", ["client.json", "ca.crt", "tls.crt", "tls.key"])

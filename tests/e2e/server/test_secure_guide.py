@@ -112,7 +112,8 @@ class Site:
     """An operator's machine, from which the other hosts get their files."""
 
     def __init__(self, host: Host) -> None:
-        self.host, self.home = host, host.home
+        self.host = host
+        self.home = host.home
         self.operator = host.start("operator", ["sleep", "infinity"], {}, {}, USER)
         self.members: dict[str, Container] = {}
 

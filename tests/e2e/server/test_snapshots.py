@@ -43,7 +43,8 @@ def go(name: str) -> Path:
 def fill(client: coord.Client) -> None:
     """Write keys with a history, a lease for every hundred of them, and a user for every thousand."""
     for start in range(0, KEYS, 100):
-        txn, lease = client.txn(), client.lease.grant(3600).id
+        txn = client.txn()
+        lease = client.lease.grant(3600).id
         for number in range(start, start + 100):
             txn.put(f"k/{number:05}", "x" * 100, lease=lease if number % 10 == 0 else 0)
         txn.commit()
@@ -64,7 +65,8 @@ def fill(client: coord.Client) -> None:
 def facts(server: ServerProcess) -> tuple[object, ...]:
     """Return the state that must match on every server with the same data."""
     with login(server, "root") as client:
-        revision, found = client.status().header.revision, client.maintenance.hash_kv()
+        revision = client.status().header.revision
+        found = client.maintenance.hash_kv()
         leases = [client.lease.time_to_live(lease, keys=True) for lease in sorted(client.lease.list())]
         users = {name: client.auth.user_roles(name) for name in client.auth.users()}
         keys = [(item.key, item.value, item.mod_revision) for item in client.range("k/", prefix=True).items]
@@ -84,7 +86,8 @@ def login(server: ServerProcess, user: str) -> coord.Client:
 
 
 def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
-    etcdctl, etcdutl = go("etcdctl"), go("etcdutl")
+    etcdctl = go("etcdctl")
+    etcdutl = go("etcdutl")
     with make_server("bundled") as server, coord.connect(server.start().endpoint, timeout=60) as client:
         fill(client)
         expected = facts(server)

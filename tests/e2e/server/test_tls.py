@@ -104,7 +104,8 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     expiry = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     assert round((expiry - datetime.now(UTC)).days / 365) == 3
     with coord("put", "a", "b", "--endpoints", server.target, "--insecure-skip-tls-verify") as command:
-        assert (command.end(), command.text) == (0, "OK")
+        assert command.end() == 0
+        assert command.text == "OK"
     made = cert.read_bytes()
     server.kill()
     server.start()

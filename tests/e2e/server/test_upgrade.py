@@ -141,7 +141,8 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
                     assert len(hashes(client, members)) == 1, "the members have different hashes"
         finally:
             stop.set()
-        written, found = load(), client.range("load/", prefix=True)
+        written = load()
+        found = client.range("load/", prefix=True)
         assert len(written) > 50
         assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
 
@@ -183,16 +184,19 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
             until(latest_time, "a revision with a time")
         finally:
             stop.set()
-        written, found = load(), client.range("load/", prefix=True)
+        written = load()
+        found = client.range("load/", prefix=True)
         assert len(written) > 50
         assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
-        assert (found.header.cluster_id, "reader" in client.auth.roles()) == (cluster_id, True)
+        assert found.header.cluster_id == cluster_id
+        assert "reader" in client.auth.roles()
         histories = set()
         for member in members:
             with coord.connect(member.endpoint, timeout=30) as direct:
                 histories.add(direct.history("probe").events)
         (events,) = histories
-        assert (events[0].clock, events[-1].clock) == ("client", "server")
+        assert events[0].clock == "client"
+        assert events[-1].clock == "server"
 
 
 def test_an_older_server_refuses_a_newer_data_directory(tmp_path: Path) -> None:

@@ -129,7 +129,8 @@ def test_curl_gets_the_answers_of_etcd(pair):
         same(ours, theirs, line)
     for path in ("/v2/members", "/v2/members/leader", "/v2/stats/self", "/v2/stats/leader", "/v2/stats/store"):
         ours, theirs = curl(pair, path)
-        assert (shape(ours.json), set(ours.headers)) == (shape(theirs.json), set(theirs.headers))
+        assert shape(ours.json) == shape(theirs.json)
+        assert set(ours.headers) == set(theirs.headers)
 
 
 @pytest.mark.slow
@@ -179,7 +180,8 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
         leader = leader_of(members)
         one, other = (member for member in members if member is not leader)
         for _ in range(4):
-            assert (campaign(one, "a", ttl), campaign(other, "b", ttl)) == (True, False)
+            assert campaign(one, "a", ttl) is True
+            assert campaign(other, "b", ttl) is False
             time.sleep(ttl / 2)
         assert keys(one, "GET", "/leader").node["createdIndex"] == 4, "the key expired"
         followers = get(leader, "/v2/stats/leader").json["followers"].values()
@@ -188,7 +190,8 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
         waiter = Call(other, "GET", "/v2/keys/leader?wait=true")
         leader.kill()
         assert waiter.answer().json["action"] == "expire"
-        assert (campaign(other, "b", ttl), campaign(one, "a", ttl)) == (True, False)
+        assert campaign(other, "b", ttl) is True
+        assert campaign(one, "a", ttl) is False
 
 
 def test_a_stream_continues_after_past_events_and_breaks_when_the_server_stops(alone):

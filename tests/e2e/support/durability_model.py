@@ -67,7 +67,8 @@ class Writer:
         self.steps = steps
 
     def _do(self, step: int) -> None:
-        keys, kind = self.keys, step % KINDS
+        keys = self.keys
+        kind = step % KINDS
         if kind == 0:
             for name in (b"a", b"b", b"c"):
                 keys[_key(self.number, name)] = step
@@ -128,7 +129,8 @@ class Checker:
     def _check(self, writer: Writer, found: dict[bytes, int]) -> None:
         prefix = b"w%d/" % writer.number
         mine = {key: step for key, step in found.items() if key.startswith(prefix)}
-        steps, reported = max(mine.values(), default=0), self.acknowledged[writer.number]
+        steps = max(mine.values(), default=0)
+        reported = self.acknowledged[writer.number]
         if steps < reported:
             raise Loss(f"writer {writer.number}: step {reported} was acknowledged, but only {steps} are there")
         writer.advance(steps)

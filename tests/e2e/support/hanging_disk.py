@@ -11,7 +11,8 @@ from coord.server.storage.files import RealFile
 HANG_MESSAGE = "from now on the disk hangs"
 
 if __name__ == "__main__":
-    sync, hangs = RealFile.sync, threading.Event()
+    sync = RealFile.sync
+    hangs = threading.Event()
 
     def sync_or_hang(file: RealFile) -> None:
         if hangs.is_set():

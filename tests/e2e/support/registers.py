@@ -39,7 +39,9 @@ class Recorder:
     def __init__(self, endpoints: str, key: str, number: int, pause: float = 0.005) -> None:
         self.last_success = 0.0
         self._pause = pause
-        self._endpoints, self._key, self._number = endpoints, key, number
+        self._endpoints = endpoints
+        self._key = key
+        self._number = number
         self._calls: list[Call] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)

@@ -32,15 +32,18 @@ class Child:
             wait(api, endpoint, name)
             sys.exit("it did not wait")
         os.close(reported)
-        self._used, self._since = -1, time.monotonic()
+        self._used = -1
+        self._since = time.monotonic()
 
     def calm(self) -> bool:
         """Return whether the process has been idle for a while."""
         with open(f"/proc/{self.pid}/stat") as file:
             fields = file.read().rpartition(")")[2].split()
-        used, now = int(fields[11]) + int(fields[12]), time.monotonic()
+        used = int(fields[11]) + int(fields[12])
+        now = time.monotonic()
         if used != self._used:
-            self._used, self._since = used, now
+            self._used = used
+            self._since = now
         return now - self._since > CALM
 
     def end(self) -> str:

@@ -22,10 +22,13 @@ def place_with_a_waiting_party() -> Sandbox:
 def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
     sandbox = place_with_a_waiting_party()
     client = sandbox.client()
-    barrier, other = Barrier(client, "step", 2), Barrier(sandbox.client(), "step", 2)
-    assert (barrier.n_waiting, barrier.broken) == (1, False)
+    barrier = Barrier(client, "step", 2)
+    other = Barrier(sandbox.client(), "step", 2)
+    assert barrier.n_waiting == 1
+    assert barrier.broken is False
     sandbox.server.txn(Txn(then=(Delete(STEP + b"1-1"),)))
-    assert (barrier.n_waiting, barrier.broken) == (0, True)
+    assert barrier.n_waiting == 0
+    assert barrier.broken is True
     with pytest.raises(BarrierBroken) as caught:
         barrier.wait()
     barrier.reset(caught.value)
@@ -37,7 +40,8 @@ def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
 @pytest.mark.parametrize(("method", "stays_broken"), [("abort", True), ("reset", False)])
 def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool) -> None:
     sandbox = Sandbox()
-    client, other = sandbox.client(), Barrier(sandbox.client(), "step", 2)
+    client = sandbox.client()
+    other = Barrier(sandbox.client(), "step", 2)
     client.while_waiting.append(getattr(other, method))
     with pytest.raises(BarrierBroken):
         Barrier(client, "step", 2).wait()

@@ -15,7 +15,8 @@ ROOT = b"coord/double-barriers/round/"
 def test_entering_and_leaving_wait_for_the_group() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
-    first, last = DoubleBarrier(client, "round", 2, timeout=3), DoubleBarrier(sandbox.client(), "round", 2)
+    first = DoubleBarrier(client, "round", 2, timeout=3)
+    last = DoubleBarrier(sandbox.client(), "round", 2)
     with pytest.raises(WaitTimeout):
         first.enter()
     assert sandbox.server.keys(ROOT) == []

@@ -4,7 +4,8 @@ import coord
 
 
 def test_success_is_true(coord_client: coord.Client) -> None:
-    latch, queue = coord_client.latch("ready", 1), coord_client.queue("mail")
+    latch = coord_client.latch("ready", 1)
+    queue = coord_client.queue("mail")
     pair = coord_client.double_barrier("alone", 1)
     latch.count_down()
     queue.put("hello")

@@ -210,7 +210,8 @@ def test_blocks_of_two_threads_leave_their_own() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     lock = Lock(client, "stock")
-    entered, leave = threading.Event(), threading.Event()
+    entered = threading.Event()
+    leave = threading.Event()
     errors: list[BaseException] = []
 
     def outlived() -> None:

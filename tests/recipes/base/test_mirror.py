@@ -17,7 +17,9 @@ from coord.recipes.registry.instance import Instance, new_instance
 from coord.recipes.registry.panic_mode import PanicMode
 from tests.support.direct_backend import DirectBackend, Sandbox
 
-JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
+JOINED = ChangeKind.JOINED
+UPDATED = ChangeKind.UPDATED
+LEFT = ChangeKind.LEFT
 
 
 def stored(instance: Instance, revision: int, value: bytes | None = None) -> KeyValue:
@@ -160,7 +162,8 @@ def test_an_unreachable_server_is_retried() -> None:
 
 def test_only_instances_with_all_tags_are_shown() -> None:
     mirror = InstanceMirror(Sandbox().client(), "s", tags={"v": "3", "x": "y"})
-    both, one = ({"v": "3", "x": "y", "more": ""}, {"v": "3"})
+    both = {"v": "3", "x": "y", "more": ""}
+    one = {"v": "3"}
     first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
     other = new_instance("s", "a", id="b", metadata=one)
     assert reported(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]

@@ -187,7 +187,8 @@ def test_without_a_loss_only_an_election_is_logged(caplog: pytest.LogCaptureFixt
 def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     client: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unblocked, keeper = threading.Event(), threading.current_thread()
+    unblocked = threading.Event()
+    keeper = threading.current_thread()
 
     def block(_: logging.LogRecord) -> bool:
         return threading.current_thread() is not keeper and unblocked.wait(PATIENCE)

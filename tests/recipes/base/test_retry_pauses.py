@@ -51,13 +51,15 @@ def test_a_pause_leaves_time_for_the_last_attempt() -> None:
 def test_a_contender_for_a_lock_does_not_back_off() -> None:
     sandbox = Sandbox()
     client: Any = sandbox.client()
-    begin, start = client._begin, client.now()
+    begin = client._begin
+    start = client.now()
 
     def time_out(request: object, deadline: float) -> None:
         if client.failures:
             sandbox.clock.move_to(deadline)
         begin(request, None)
 
-    client._begin, client.failures = time_out, [CallTimeout("frozen")] * 5
+    client._begin = time_out
+    client.failures = [CallTimeout("frozen")] * 5
     with Lock(client, "report", ttl=600):
         assert client.now() - start == pytest.approx(5 * (ATTEMPT_SECONDS + 0.1))

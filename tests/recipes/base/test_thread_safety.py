@@ -57,7 +57,8 @@ class Halfway:
         self._other = other
         self._work = work
         self._plain = client._commit
-        self._sends, self._goes_on = threading.Event(), threading.Event()
+        self._sends = threading.Event()
+        self._goes_on = threading.Event()
         self._running: Future[object] | None = None
         client._commit = self._commit  # type: ignore[method-assign]  # the network between
 
@@ -195,7 +196,8 @@ def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> 
 
 
 def test_a_weak_table_may_grow_while_its_keys_are_listed(other: ThreadPoolExecutor) -> None:
-    first, added = threading.Event(), threading.Event()
+    first = threading.Event()
+    added = threading.Event()
     table = weakref.WeakKeyDictionary({first: 0})
 
     def work() -> None:

@@ -36,7 +36,9 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
     server.server.put(b"/app/level", b"5")
     with config(client) as opened:
         assert opened.current == Settings(level=5)
-        assert (opened.revision, opened.error, opened.stale) == (2, None, False)
+        assert opened.revision == 2
+        assert opened.error is None
+        assert opened.stale is False
         assert [opened.origin("level"), opened.origin("name")] == ["etcd", "model"]
         assert len(client.requests) == 1
         server.server.put(b"/app/name", b"x")
@@ -65,7 +67,9 @@ def test_an_invalid_state_is_reported_and_not_shown(
         catch_up(opened)
         server.server.put(b"/app/level", b"100")
         (reported,) = catch_up(opened)
-        assert (reported.old, reported.new, reported.fields) == (Settings(5), Settings(5), ())
+        assert reported.old == Settings(5)
+        assert reported.new == Settings(5)
+        assert reported.fields == ()
         assert str(reported.error) == "level is too large"
         assert opened.error is reported.error
         assert reported.error is not None
@@ -76,7 +80,9 @@ def test_an_invalid_state_is_reported_and_not_shown(
         assert caplog.messages == ["the configuration '/app/' is invalid and was not applied: level is too large"]
         server.server.put(b"/app/level", b"5")
         (reported,) = catch_up(opened)
-        assert (reported.fields, reported.error, opened.error) == (("name",), None, None)
+        assert reported.fields == ("name",)
+        assert reported.error is None
+        assert opened.error is None
 
 
 def test_opening_fails_if_the_first_state_is_invalid(server: Server, client: Client) -> None:
@@ -124,10 +130,14 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
     file.write_text(json.dumps({"format": 1, "of": "/app/", "revision": 7, "state": {"level": "7"}}))
     server.server.put(b"/app/level", b"100")
     with config(client, cache_file=file) as opened:
-        assert (opened.current, opened.stale, str(opened.error)) == (Settings(7), True, "level is too large")
+        assert opened.current == Settings(7)
+        assert opened.stale is True
+        assert str(opened.error) == "level is too large"
         opened.update({"level": 8})
         catch_up(opened)
-        assert (opened.current, opened.stale, opened.error) == (Settings(8), False, None)
+        assert opened.current == Settings(8)
+        assert opened.stale is False
+        assert opened.error is None
 
 
 @pytest.mark.parametrize(
@@ -175,7 +185,8 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
     with config(client, cache_file=file) as opened:
         following: Any = opened._following
         opened._save_state(following)
-    assert (file.read_text(), len(list(tmp_path.iterdir()))) == ("old", 1)
+    assert file.read_text() == "old"
+    assert len(list(tmp_path.iterdir())) == 1
 
 
 # --- callbacks
@@ -246,12 +257,15 @@ def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.
 def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: pytest.LogCaptureFixture) -> None:
     pending: PendingChange[int] = PendingChange("it")
     pending.add([ConfigChange(1, 2, ("level",), 7)])
-    now, pauses = 0.0, []
+    now = 0.0
+    pauses = []
     for _ in range(10):
         pending.failed(OSError("busy"), now)
         pauses.append(pending.delay(now) or 0)
         now += pauses[-1]
-    assert (pauses[0], pauses[1], pauses[-1]) == (0.5, 1, 60)
+    assert pauses[0] == 0.5
+    assert pauses[1] == 1
+    assert pauses[-1] == 60
     assert len(caplog.records) == 1
     pending.add([ConfigChange(2, 3, ("name",), 8)])
     assert pending.delay(now) == 0, "a newer change is due at once"

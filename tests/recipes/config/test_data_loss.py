@@ -38,20 +38,24 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
     with config(client) as opened:
         lose_data(client)
         assert catch_up(opened) == []
-        assert (opened.current, lost_fields(opened)) == (Settings(5, "production"), ("level", "name"))
+        assert opened.current == Settings(5, "production")
+        assert lost_fields(opened) == ("level", "name")
         with pytest.raises(UsageError, match="name cannot be removed"):
             opened.update({"name": DEFAULT})
         assert opened.update(lambda now: {"level": now.level + 1}).new == Settings(6, "production")
-        assert (stored(client.sandbox), lost_fields(opened)) == ({"/app/level": b"6"}, ("name",))
+        assert stored(client.sandbox) == {"/app/level": b"6"}
+        assert lost_fields(opened) == ("name",)
         following: Any = opened._following
         following.follower.close()  # read again, as after a compaction
         catch_up(opened)
         opened.update({"level": DEFAULT})
         assert opened.current == Settings(0, "production")
         opened.update_stored(opened.kept)
-        assert (opened.error, stored(client.sandbox)) == (None, {"/app/name": b"production"})
+        assert opened.error is None
+        assert stored(client.sandbox) == {"/app/name": b"production"}
         opened.update({"name": DEFAULT})
-        assert (opened.current, opened.error) == (Settings(), None)
+        assert opened.current == Settings()
+        assert opened.error is None
 
 
 def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(client: Client) -> None:
@@ -61,7 +65,8 @@ def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(c
         catch_up(opened)
         opened.update({"limits/ann": 3, "limits/eve": 4})
         opened.update_stored(opened.kept)
-        assert (opened.current["limits"], opened.kept) == ({"ann": 3, "bob": 2, "eve": 4}, {})
+        assert opened.current["limits"] == {"ann": 3, "bob": 2, "eve": 4}
+        assert opened.kept == {}
 
 
 def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None:
@@ -77,7 +82,8 @@ def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
         client.sandbox.server.put(b"/app/level", b"eight")
         assert catch_up(opened)[0].error is not None
         lose_data(client)
-        assert (catch_up(opened), opened.current) == ([], Settings(5, "production"))
+        assert catch_up(opened) == []
+        assert opened.current == Settings(5, "production")
 
 
 def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
@@ -107,4 +113,5 @@ def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Pa
         lose_data(client)
     file.unlink()
     with config(client, cache_file=file) as opened:
-        assert (opened.current, opened.error) == (Settings(), None)
+        assert opened.current == Settings()
+        assert opened.error is None

@@ -84,7 +84,10 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
         read_environment("APP_", shape, {}),
     )
     found = made.build({"maybe": "stored"})
-    assert (found.value.text, found.value.whole, found.value.part, found.value.maybe) == ("default", 2, 3.0, "stored")
+    assert found.value.text == "default"
+    assert found.value.whole == 2
+    assert found.value.part == 3.0
+    assert found.value.maybe == "stored"
     assert found.value.db == Db("file", Port(3))
     assert dict(found.origins) == {
         "text": "defaults",

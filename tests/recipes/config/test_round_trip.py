@@ -133,14 +133,17 @@ def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
         keys: dict[str, str] = {"ann": "1"}
 
     current = read_back(Model, {"db": {"port": 1}, "replica/port": 2, "keys/bob": "2"})
-    assert (current.db.host, current.replica.host, current.keys) == ("primary", "replica", {"ann": "1", "bob": "2"})
+    assert current.db.host == "primary"
+    assert current.replica.host == "replica"
+    assert current.keys == {"ann": "1", "bob": "2"}
 
 
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
 def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObject) -> None:
     values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
-    value, server = data.draw(values | st.none()), Sandbox()
+    value = data.draw(values | st.none())
+    server = Sandbox()
     defaults = {"value": data.draw(values)}
     config(Client(server, 1), dict, defaults=defaults).update({"value": value})
     with config(Client(server, 2), dict, defaults=defaults) as reader:
@@ -235,6 +238,7 @@ def test_settings_refuse_an_invalid_value_that_the_writer_overrides(
     with pytest.raises(ConfigInvalid, match="valid integer"):
         writer.update({field: "many"})
     writer.update({field: 3})
-    assert (writer.current.workers, writer.current.db.port) == (2, 2)
+    assert writer.current.workers == 2
+    assert writer.current.db.port == 2
     assert [each.value for each in coord_client.range("/app/", prefix=True).items] == [b"3"]
     writer.close()

@@ -139,8 +139,14 @@ def test_a_pydantic_model_validates_itself() -> None:
         db__port="1",
         other__host="b",
     )
-    assert (found.text, found.whole, found.secret.get_secret_value(), found.tags) == ("5", 7, "123", ["a"])
-    assert (found.span, found.level, found.named, found.db.port) == (timedelta(seconds=2.5), Level.HIGH, 4, 1)
+    assert found.text == "5"
+    assert found.whole == 7
+    assert found.secret.get_secret_value() == "123"
+    assert found.tags == ["a"]
+    assert found.span == timedelta(seconds=2.5)
+    assert found.level == Level.HIGH
+    assert found.named == 4
+    assert found.db.port == 1
     assert found.other == PydanticDb(host="b")
 
 

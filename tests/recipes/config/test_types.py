@@ -66,7 +66,9 @@ def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None
         for text, value in values.items():
             assert repr(config.update_stored({name: text}).new[name]) == repr(value)
     changed = config.update({"db/pin": "1234", "workers": "many", "debug": {"sql": True}}).new
-    assert (changed["db"], changed["workers"], changed["debug"]) == ({"pin": "1234"}, "many", {"sql": True})
+    assert changed["db"] == {"pin": "1234"}
+    assert changed["workers"] == "many"
+    assert changed["debug"] == {"sql": True}
     assert config.update({"version": False}).new["version"] is False
 
 
@@ -111,7 +113,8 @@ def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, m
     monkeypatch.setenv("APP_DEBUG", "False")
     config = client.config("/app/", defaults={"version": 1, "debug": None}, file=file, env_prefix="APP_")
     values = config.update_stored({"version": "1.10"}).new
-    assert (values["version"], values["debug"]) == (1.1, False)
+    assert values["version"] == 1.1
+    assert values["debug"] is False
 
 
 def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> None:

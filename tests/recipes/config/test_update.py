@@ -100,7 +100,9 @@ def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
         server.server.put(b"elsewhere", b"x")
         with pytest.raises(ConfigConflict) as conflict:
             opened.update({"level": 2})
-        assert (conflict.value.fields, conflict.value.revision, conflict.value.retryable) == (("name",), 3, True)
+        assert conflict.value.fields == ("name",)
+        assert conflict.value.revision == 3
+        assert conflict.value.retryable is True
         assert stored(server)["/app/level"] == b"1"
         catch_up(opened)
         assert opened.update({"level": 2}).new == Settings(2, "other")
@@ -237,14 +239,17 @@ def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, 
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
     written = run_blocking(made(client).apply(count_up))
-    assert (written.before, written.after, written.revision) == ({"level": "7"}, {"level": "8"}, 3)
+    assert written.before == {"level": "7"}
+    assert written.after == {"level": "8"}
+    assert written.revision == 3
     assert len(writes) == 4
 
 
 def test_a_lost_response_is_found_although_others_wrote_since(server: Server, client: Client) -> None:
     lose_answer(client, lambda: config(client).update(lambda now: {"level": now.level + 1}))
     written = run_blocking(made(client).apply(count_up))
-    assert (written.revision, written.after) == (2, {"level": "1"})
+    assert written.revision == 2
+    assert written.after == {"level": "1"}
     assert stored(server) == {"/app/level": b"2"}
 
 
@@ -338,7 +343,8 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
     ]
     assert opened.diff(6) == ()
     change = opened.rollback(3)
-    assert (change.new, change.revision) == (Settings(2, "a"), 7)
+    assert change.new == Settings(2, "a")
+    assert change.revision == 7
     assert stored(server) == {"/app/level": b"2", "/app/name": b"a"}
     assert opened.rollback(2).new == Settings(1)
     assert stored(server) == {"/app/level": b"1"}
@@ -351,7 +357,8 @@ def test_unknown_revisions_are_refused(client: Client) -> None:
     for call in (opened.rollback, opened.diff):
         with pytest.raises(RevisionNotFound) as missing:
             call(77)
-        assert (missing.value.revision, missing.value.known) == (77, (2,))
+        assert missing.value.revision == 77
+        assert missing.value.known == (2,)
 
 
 def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Client) -> None:

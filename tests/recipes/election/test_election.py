@@ -60,7 +60,8 @@ class OtherCandidate:
 @pytest.mark.parametrize("continuous", [False, True])
 def test_each_campaign_has_its_own_time(monkeypatch: pytest.MonkeyPatch, continuous: bool) -> None:
     client = client_of(sandbox := Sandbox())
-    election, times = Election(client, "cron"), list[float]()
+    election = Election(client, "cron")
+    times = list[float]()
     monkeypatch.setattr("time.time", sandbox.clock.now)
 
     def lead(_: Leadership) -> None:
@@ -86,7 +87,10 @@ def test_a_block_leads_and_resigns() -> None:
         assert election.leading is leader
         found = election.leader()
         assert found is not None
-        assert (found.text, found.key, found.term, found.lease) == ("a", leader.key, leader.term, leader.lease)
+        assert found.text == "a"
+        assert found.key == leader.key
+        assert found.term == leader.term
+        assert found.lease == leader.lease
         assert repr(leader).startswith("<Leadership 'cron' HELD")
     assert keys(sandbox) == []
     assert election.leader() is None
@@ -235,11 +239,14 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
     client = client_of(sandbox)
     received = Election(client, "cron").transitions("me", interval=2)
     first = next(received)
-    assert (first.report, first.leader, first.report.leads) == (RoleReport.FIRST_FOLLOWER, None, False)
+    assert first.report == RoleReport.FIRST_FOLLOWER
+    assert first.leader is None
+    assert first.report.leads is False
     assert next(received).report is RoleReport.STILL_FOLLOWER
     client.while_waiting.append(held.resign)
     turned = next(received)
-    assert (turned.report, turned.report.leads) == (RoleReport.TURNED_LEADER, True)
+    assert turned.report == RoleReport.TURNED_LEADER
+    assert turned.report.leads is True
     assert isinstance(turned.leader, Leadership)
     client.while_waiting.append(lambda: sandbox.server.revoke(turned.leader.lease))  # type: ignore[union-attr]  # it leads
     assert next(received).report is RoleReport.TURNED_FOLLOWER
@@ -321,7 +328,8 @@ class Inline(DirectBackend):
 @pytest.mark.parametrize("control", ["start", "run"])
 def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
-    client, calls = Inline(sandbox, 1), list[tuple[float, int]]()
+    client = Inline(sandbox, 1)
+    calls = list[tuple[float, int]]()
 
     @Election(client, "cron", ttl=600).leader_only
     def job(leader: Leadership) -> None:
@@ -336,11 +344,13 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
     waits[-1] -= 100
     assert all(most / 2 <= wait <= most for wait, most in zip(waits, (1, 2, 4, 8, 16, 32, 60, 60, 1), strict=True))
     assert len({term for _, term in calls}) == 10
-    assert (caplog.text.count("ConnectionError: the database is down"), keys(sandbox)) == (9, [])
+    assert caplog.text.count("ConnectionError: the database is down") == 9
+    assert keys(sandbox) == []
 
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
-    client, led = Inline(Sandbox(), 1), list[Leadership]()
+    client = Inline(Sandbox(), 1)
+    led = list[Leadership]()
     client.failures += [SpaceExceeded("full"), ClusterReset("restored")]
     Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1

@@ -67,7 +67,8 @@ def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.Monk
 
 def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     sandbox = Sandbox()
-    held, waiter = Lock(sandbox.client(), "stock").acquire(), sandbox.client()
+    held = Lock(sandbox.client(), "stock").acquire()
+    waiter = sandbox.client()
     commit = waiter._commit
 
     async def delayed_response(request: Any, *, deadline: float | None) -> Any:
@@ -81,14 +82,16 @@ def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(mon
         monkeypatch.setattr(waiter, "_commit", delayed_response)
 
     waiter.while_waiting.append(release)
-    began, guard = sandbox.clock.now(), Lock(waiter, "stock").acquire()
+    began = sandbox.clock.now()
+    guard = Lock(waiter, "stock").acquire()
     assert sandbox.clock.now() >= began + 60
     assert guard.state is LeaseState.HELD
 
 
 def test_a_waiter_finds_its_predecessor_when_it_joins() -> None:
     sandbox = Sandbox()
-    held, waiter = Lock(sandbox.client(), "stock").acquire(), sandbox.client()
+    held = Lock(sandbox.client(), "stock").acquire()
+    waiter = sandbox.client()
     Lock(waiter, "other").acquire().release()
     waiter.requests.clear()
     waiter.while_waiting.append(held.release)
@@ -144,10 +147,12 @@ def test_a_lock_stays_held_if_the_result_of_acquire_is_discarded() -> None:
 @pytest.mark.parametrize("end", ["release", "close"])
 def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_server: Any) -> None:
     client = coord.connect(coord_server.url)
-    guard, owner = weakref.ref(client.lock("stock").acquire()), weakref.ref(client)
+    guard = weakref.ref(client.lock("stock").acquire())
+    owner = weakref.ref(client)
     del client
     gc.collect()
-    held, kept = guard(), owner()
+    held = guard()
+    kept = owner()
     assert held is not None
     assert kept is not None
     with kept:
@@ -155,7 +160,8 @@ def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_s
             assert held.release()
     del held, kept
     gc.collect()
-    assert (guard(), owner()) == (None, None)
+    assert guard() is None
+    assert owner() is None
 
 
 def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
@@ -176,7 +182,8 @@ def test_a_guard_that_was_held_too_long_is_collected_without_a_warning() -> None
         sandbox.clock.advance(2)
         client.keep()
         gc.collect()
-    assert (guard(), caught) == (None, [])
+    assert guard() is None
+    assert caught == []
 
 
 def test_a_released_guard_is_collected_without_a_warning() -> None:
@@ -201,7 +208,8 @@ def test_a_write_that_does_not_wait_has_a_moment() -> None:
 
 def test_a_timeout_leaves_no_key() -> None:
     sandbox = Sandbox()
-    first, second = sandbox.client(), sandbox.client()
+    first = sandbox.client()
+    second = sandbox.client()
     held = Lock(first, "stock").acquire()
     before = sandbox.clock.now()
     with pytest.raises(LockTimeout) as caught:
@@ -265,7 +273,8 @@ def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> No
 
 def test_contenders_stand_in_order_and_say_who_they_are() -> None:
     sandbox = Sandbox()
-    first, second = sandbox.client(), sandbox.client()
+    first = sandbox.client()
+    second = sandbox.client()
     lock = Lock(first, "stock")
     held = lock.acquire()
     seen: list[Any] = []
@@ -312,11 +321,14 @@ def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("timeout", [0, 2])
 def test_the_holder_is_named(timeout: float) -> None:
     sandbox = Sandbox()
-    holder, waiter = sandbox.client(), sandbox.client()
+    holder = sandbox.client()
+    waiter = sandbox.client()
     with Lock(holder, "stock"), pytest.raises(LockTimeout) as caught:
         Lock(waiter, "stock", timeout=timeout).acquire()
     late = caught.value
-    assert (late.name, late.host, late.pid) == ("stock", socket.gethostname(), os.getpid())
+    assert late.name == "stock"
+    assert late.host == socket.gethostname()
+    assert late.pid == os.getpid()
     assert late.since > 1_600_000_000
     assert late.holder == f"{threading.current_thread().name} on {late.host} (pid {late.pid})"
     assert str(late).startswith(

@@ -56,7 +56,8 @@ def test_nested_acquisitions_share_one_timer() -> None:
     sleep(client, 15)
     inner = lock.acquire()
     sleep(client, 6)
-    assert (outer.cause, inner.cause) == ("overdue", "overdue")
+    assert outer.cause == "overdue"
+    assert inner.cause == "overdue"
     with pytest.raises(LockLost, match="overdue"):
         lock.acquire()
 

@@ -23,7 +23,8 @@ def keys(sandbox: Sandbox) -> list[bytes]:
 
 def test_all_of_them_are_held_and_released() -> None:
     sandbox = Sandbox()
-    client, other = sandbox.client(), sandbox.client()
+    client = sandbox.client()
+    other = sandbox.client()
     with Locks(client, "b", "a") as held:
         assert list(held.fences) == ["a", "b"]
         assert sorted(held.keys.values()) == keys(sandbox)
@@ -69,7 +70,8 @@ def test_none_is_kept_when_one_is_not_won() -> None:
 
 def test_requests() -> None:
     client = Sandbox().client()
-    one, three = Locks(client, "a"), Locks(client, "a", "b", "c")
+    one = Locks(client, "a")
+    three = Locks(client, "a", "b", "c")
     one.acquire().release()
     client.requests.clear()
     one.acquire().release()
@@ -137,7 +139,8 @@ def test_read_and_write_take_the_sides_of_read_write_locks() -> None:
         assert [
             is_free(side) for name in "ab" for side in (RWLock(client, name).read(), RWLock(client, name).write())
         ] == [True, False, False, False]
-        assert (is_free(Lock(client, "a")), is_free(Lock(client, "c"))) == (True, False)
+        assert is_free(Lock(client, "a")) is True
+        assert is_free(Lock(client, "c")) is False
         assert not is_free(Locks(client, "0", read=["b"]))
         assert is_free(Lock(client, "0"))
     assert client.sandbox.server.keys(b"") == []

@@ -13,7 +13,8 @@ def test_a_reader_waits_for_a_writer_that_waits() -> None:
     """Otherwise a steady stream of readers would starve the writer."""
     sandbox = Sandbox()
     reader = RWLock(sandbox.client(), "stock").read().acquire()
-    waiting, late = sandbox.client(), RWLock(sandbox.client(), "stock")
+    waiting = sandbox.client()
+    late = RWLock(sandbox.client(), "stock")
     refused: list[object] = []
     waiting.while_waiting += [lambda: refused.append(late.read().acquire(blocking=False)), lambda: reader.release()]
     writer = RWLock(waiting, "stock").write().acquire()

@@ -71,7 +71,8 @@ def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
         held.release()
 
     sandbox = Sandbox()
-    held, waiter = Semaphore(sandbox.client(), "pool", 2).acquire(), sandbox.client()
+    held = Semaphore(sandbox.client(), "pool", 2).acquire()
+    waiter = sandbox.client()
     waiter.while_waiting.append(overtake)
     Semaphore(waiter, "pool", 2, weight=2).acquire().release()
     assert not waiter.while_waiting

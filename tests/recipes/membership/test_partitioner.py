@@ -44,7 +44,8 @@ def test_shares_are_equal_and_few_shards_move() -> None:
                 members.remove(chance.choice(members))
             after = assign_shards(members, owners, shards)
             counts = [Counter(after.values())[member] for member in members]
-            assert (sum(counts), max(counts) - min(counts) <= 1) == (shards, True)
+            assert sum(counts) == shards
+            assert max(counts) - min(counts) <= 1
             has = Counter(owner for owner in owners.values() if owner in members)
             least = sum(max(0, count - shards // len(members)) for count in has.values()) - shards % len(members)
             gone = sum(owner not in members for owner in owners.values())
@@ -204,7 +205,8 @@ def test_changes() -> None:
     part, _ = opened(sandbox, 1, shards=1)
     changes = part.changes()
     first = next(changes)
-    assert (first.gained, first.shard.number) == (True, 0)
+    assert first.gained is True
+    assert first.shard.number == 0
     sandbox.server.txn(Txn(then=(Delete(first.shard.key),)))
     catch_up(part)
     assert [next(changes).gained, next(changes).gained] == [False, True]
@@ -239,7 +241,8 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
     second, _ = opened(sandbox, 2, shards=500)
     for part in (first, second, first, second):
         catch_up(part)
-    assert (len(first.owned), len(second.owned)) == (250, 250)
+    assert len(first.owned) == 250
+    assert len(second.owned) == 250
     assert len(plans) <= 10
 
 
@@ -249,7 +252,8 @@ def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.Mon
     catch_up(part)
     taken = part.owned[1]
     sandbox.server.txn(Txn(then=(Delete(taken.key),)))
-    arrive, news = its.client.hub.arrive, iter(range(100))
+    arrive = its.client.hub.arrive
+    news = iter(range(100))
 
     def one_more() -> None:
         assert next(news, None) is not None, "the member keeps reading events instead of rebalancing"
@@ -321,6 +325,7 @@ def test_invalid_arguments() -> None:
         with pytest.raises(UsageError):
             Partitioner(client, **{"name": "orders", "shards": 4, **wrong})  # type: ignore[arg-type]  # as above
     part = Partitioner(client, "orders", 4)
-    assert (part.name, part.shards) == ("orders", 4)
+    assert part.name == "orders"
+    assert part.shards == 4
     with pytest.raises(UsageError):
         part.owned  # noqa: B018  # looking is what fails

@@ -56,7 +56,8 @@ def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: p
     with next(iter(mail)) as job:
         assert job.item == MAIL
     (failed,) = mail.delayed().jobs
-    assert (failed.attempts, "not a valid Mail" in failed.reason) == (1, True)
+    assert failed.attempts == 1
+    assert "not a valid Mail" in failed.reason
     assert "not a valid Mail" in caplog.text
     assert "secret" not in caplog.text + failed.failures[0].traceback
     sandbox.clock.advance(2)

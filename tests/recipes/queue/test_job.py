@@ -25,7 +25,10 @@ def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None
     with pytest.raises(KeyError), mail.take():
         raise KeyError
     with mail.take() as job:
-        assert (job.text, job.value, job.attempts, job.priority) == ("0", b"0", 2, 100)
+        assert job.text == "0"
+        assert job.value == b"0"
+        assert job.attempts == 2
+        assert job.priority == 100
         assert job.put_at > 0
         assert "MainThread" in job.producer
     for method in (job.ack, job.nack, job.extend):
@@ -42,10 +45,12 @@ def test_a_delayed_nack_keeps_the_position(sandbox: Sandbox) -> None:
 
 
 def test_leaving_the_block_of_a_lost_job_raises(sandbox: Sandbox) -> None:
-    client, other = sandbox.client(), mail_queue(sandbox, "x")
+    client = sandbox.client()
+    other = mail_queue(sandbox, "x")
     with pytest.raises(JobLost), Queue(client, "mail").take():
         client.lose()
-    assert (other.qsize(), drain(other)) == (1, ["x"])
+    assert other.qsize() == 1
+    assert drain(other) == ["x"]
 
 
 def test_the_visibility_timeout_can_be_extended(sandbox: Sandbox) -> None:
@@ -93,10 +98,16 @@ def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
     assert drain(mail) == []
     mail.join(0)
     first, second = mail.dead()
-    assert (first.value, first.attempts, first.reason, second.reason) == (b"a", 1, "no luck", "the consumer was lost")
-    assert (mail.revive(first.id), mail.discard(second.id)) == (True, True)
-    assert (mail.revive(first.id), mail.discard(second.id)) == (False, False)
-    assert (drain(mail), mail.dead()) == (["a"], [])
+    assert first.value == b"a"
+    assert first.attempts == 1
+    assert first.reason == "no luck"
+    assert second.reason == "the consumer was lost"
+    assert mail.revive(first.id) is True
+    assert mail.discard(second.id) is True
+    assert mail.revive(first.id) is False
+    assert mail.discard(second.id) is False
+    assert drain(mail) == ["a"]
+    assert mail.dead() == []
 
 
 def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
@@ -139,7 +150,8 @@ def test_discard_of_a_dead_job_survives_a_lost_response(sandbox: Sandbox) -> Non
 
 
 def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: Sandbox) -> None:
-    mail, other = mail_queue(sandbox), mail_queue(sandbox)
+    mail = mail_queue(sandbox)
+    other = mail_queue(sandbox)
     job_id = mail.put("x")
     other.take().nack(retry=False)
     lose_responses(sandbox.clients[0], False, then=lambda: (other.revive(job_id), drain(other)))
@@ -148,7 +160,8 @@ def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: S
 
 
 def test_discard_does_not_claim_a_job_that_may_have_run(sandbox: Sandbox) -> None:
-    mail, other = mail_queue(sandbox), mail_queue(sandbox)
+    mail = mail_queue(sandbox)
+    other = mail_queue(sandbox)
     job_id = mail.put("x")
     lose_responses(sandbox.clients[0], False, then=lambda: drain(other))
     with pytest.raises(OutcomeUnknown):
@@ -186,11 +199,13 @@ def test_a_unique_key_is_held_until_its_job_ends(sandbox: Sandbox, end: str) -> 
         getattr(mail.take(), end)()
     else:
         assert mail.purge() if end == "purge" else mail.discard(first)
-    assert (drain(mail), sandbox.server.keys(ROOT + b"unique/")) == ([], [])
+    assert drain(mail) == []
+    assert sandbox.server.keys(ROOT + b"unique/") == []
 
 
 def test_a_dead_job_needs_its_unique_key_to_be_revived(sandbox: Sandbox) -> None:
-    mail, ids = mail_queue(sandbox), list[str]()
+    mail = mail_queue(sandbox)
+    ids = list[str]()
     for item in ("first", "second"):
         ids.append(mail.put(item, unique_key="k"))
         mail.take().nack(retry=False)
@@ -259,7 +274,8 @@ def test_only_three_interruptions_are_free(sandbox: Sandbox, interruption: BaseE
 
 def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, max_attempts=4, backoff=0)
-    job_id, began = mail.put("x"), time.time()
+    job_id = mail.put("x")
+    began = time.time()
     for attempt in range(4):
         fail(mail, ValueError(f"number {attempt + 1} " + "!" * 10**6))
     assert mail.revive(job_id)
@@ -271,7 +287,9 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     assert info is not None
     third, fourth, crash = info.failures
     assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
-    assert (fourth.attempt, crash.attempt, crash.error) == (4, 1, "the consumer was lost")
+    assert fourth.attempt == 4
+    assert crash.attempt == 1
+    assert crash.error == "the consumer was lost"
     assert {(each.host, each.pid) for each in info.failures} == {(socket.gethostname(), os.getpid())}
     assert all(began - 0.01 <= each.at <= time.time() + 0.01 for each in info.failures)
     assert ", in fail\n" in fourth.traceback
@@ -291,8 +309,10 @@ def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(sandbox
 
 
 def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(sandbox: Sandbox) -> None:
-    mail, client = mail_queue(sandbox, "x", max_attempts=1), sandbox.clients[0]
-    commit, held_back = client._commit, list[Txn]()
+    mail = mail_queue(sandbox, "x", max_attempts=1)
+    client = sandbox.clients[0]
+    commit = client._commit
+    held_back = list[Txn]()
 
     async def delay_claim(request: Txn, *, deadline: float | None) -> Any:
         if held_back or not request.writes:

@@ -51,7 +51,8 @@ class Case(NamedTuple):
     max_attempts: int = 2
 
 
-RETRIED, DEAD = "WARNING will be retried", "ERROR is dead"
+RETRIED = "WARNING will be retried"
+DEAD = "ERROR is dead"
 CASES = {
     "returns": Case(handler(), None),
     "raises": Case(handler(error=KeyError), ("delayed", 1, "KeyError"), RETRIED, KeyError),
@@ -121,7 +122,8 @@ def client() -> Iterator[coord.Client]:
 @pytest.mark.parametrize("consume", [in_worker, in_async_worker, in_block, in_async_block])
 @pytest.mark.parametrize("name", CASES)
 def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: str, consume: Any) -> None:
-    case, is_block = CASES[name], consume in (in_block, in_async_block)
+    case = CASES[name]
+    is_block = consume in (in_block, in_async_block)
     options: dict[str, Any] = {"max_attempts": case.max_attempts, "backoff": "1h", "visibility_timeout": "1h"}
     queue = client.queue(uuid4().hex, **options)
     queue.pause()  # until the handler can refer to its worker

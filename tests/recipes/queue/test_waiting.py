@@ -49,7 +49,8 @@ def test_an_outcome_is_known_until_its_end_is_compacted(sandbox: Sandbox) -> Non
     for job_id in (early, "", "nonsense", "1-2-x", "1-2-ffffffff"):
         with pytest.raises(JobNotFound) as unknown:
             mail.wait(job_id)
-        assert (unknown.value.name, unknown.value.job) == ("mail", job_id)
+        assert unknown.value.name == "mail"
+        assert unknown.value.job == job_id
 
 
 def test_a_job_with_a_count_in_its_id_can_be_awaited_while_it_exists(

@@ -45,13 +45,15 @@ def test_round_robin_chooses_each_instance_in_turn(count: int, seed: int) -> Non
 
 @given(weights, st.integers(0, 99))
 def test_round_robin_gives_each_instance_its_weight_in_every_round(heavy: list[int], seed: int) -> None:
-    among, how = made(*heavy), balance("round_robin", seed=seed)
+    among = made(*heavy)
+    how = balance("round_robin", seed=seed)
     for _ in range(3):
         assert Counter(how.choose(among, None, {}) for _ in range(sum(heavy))) == dict(zip(among, heavy, strict=True))
 
 
 def test_round_robin_spreads_the_turns_of_an_instance() -> None:
-    among, how = made(50, 50, 1), balance("round_robin")
+    among = made(50, 50, 1)
+    how = balance("round_robin")
     turns = "".join(how.choose(among, None, {}).id[-1] for _ in range(300))
     assert "00" not in turns
     assert "11" not in turns
@@ -104,12 +106,14 @@ def test_sticky_only_moves_the_keys_of_a_lost_instance(heavy: list[int], which: 
     leaves = among[which % len(among)]
     rest = [each for each in among if each is not leaves]
     chance.shuffle(rest)
-    before, after = owners(among), owners(rest)
+    before = owners(among)
+    after = owners(rest)
     assert {key for key in before if before[key] != after[key]} == {key for key in before if before[key] == leaves.id}
 
 
 def test_sticky_only_moves_keys_to_a_heavier_instance() -> None:
-    before, after = owners(made(1, 1, 1)), owners(made(1, 3, 1))
+    before = owners(made(1, 1, 1))
+    after = owners(made(1, 3, 1))
     moved = {after[key] for key in before if before[key] != after[key]}
     assert moved == {"i0001"}
 

@@ -48,7 +48,8 @@ def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCap
 
 def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
-    dead, restarted = sandbox.client(), sandbox.client()
+    dead = sandbox.client()
+    restarted = sandbox.client()
     register(dead, 1)
     dead.reachable = False
     registration = register(restarted, 1)
@@ -60,7 +61,8 @@ def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pyte
 
 def test_a_worker_that_hands_over_to_its_successor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
-    old, new = sandbox.client(), sandbox.client()
+    old = sandbox.client()
+    new = sandbox.client()
     leaving = register(old, 1, shared=True)
     register(new, 1, shared=True)
     run_for(7, old, new)  # the key is read once

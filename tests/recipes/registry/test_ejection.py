@@ -12,7 +12,8 @@ MANY = [b"a", b"b", b"c", b"d"]
 
 def test_each_ejection_is_longer_up_to_a_limit() -> None:
     ejections = Ejections(first=5, longest=18)
-    now, lengths = 0.0, []
+    now = 0.0
+    lengths = []
     for _ in range(5):
         ejections.failed(b"a", now)
         assert ejections.ejected(MANY, now) == {b"a"}
@@ -33,11 +34,13 @@ def test_failures_during_an_ejection_do_not_count() -> None:
 
 
 def test_ejections_are_forgotten_after_a_while() -> None:
-    late, soon = Ejections(first=5), Ejections(first=5)
+    late = Ejections(first=5)
+    soon = Ejections(first=5)
     for ejections, again in ((soon, 14.5), (late, 15.0)):
         ejections.failed(b"a", 0)
         ejections.failed(b"a", again)
-    assert (soon.next_end(15) - 14.5, late.next_end(15) - 15) == (10, 5)
+    assert soon.next_end(15) - 14.5 == 10
+    assert late.next_end(15) - 15 == 5
 
 
 def test_the_only_instance_is_never_ejected() -> None:

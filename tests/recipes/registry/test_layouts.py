@@ -28,7 +28,8 @@ def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
 
 def test_the_stored_value_equals_gos() -> None:
     """Produced by json.Marshal of ``struct { Op uint8; Addr string; Metadata interface{} }``."""
-    assert (go().key, go()._encode()) == (b"orders/a:1", b'{"Op":0,"Addr":"a:1","Metadata":null}')
+    assert go().key == b"orders/a:1"
+    assert go()._encode() == b'{"Op":0,"Addr":"a:1","Metadata":null}'
     assert go(metadata={"z": "ü", "a": "1"})._encode() == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
     assert go(id="x/y").key == b"orders/x/y"
 
@@ -55,7 +56,8 @@ def test_metadata_of_any_type(metadata: Any, shown: dict[str, str]) -> None:
 def test_a_value_of_another_version() -> None:
     found = parsed('{"Addr":"a:1","ServerName":"x"}')
     assert found is not None
-    assert (found.address, found.metadata) == ("a:1", {})
+    assert found.address == "a:1"
+    assert found.metadata == {}
 
 
 @pytest.mark.parametrize(
@@ -119,7 +121,8 @@ def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
 )
 def test_what_traefik_and_coredns_read(layout: Any, name: str, address: str, key: str, value: str) -> None:
     made = new_instance("orders", address, layout=layout, id=name)
-    assert (made.key.decode(), made._encode().decode()) == (key, value)
+    assert made.key.decode() == key
+    assert made._encode().decode() == value
     assert parse_instance(KeyValue(made.key, made._encode(), 0, 0, 1, 0), "orders", layout) == made
 
 

@@ -36,7 +36,8 @@ def test_the_newest_registration_decides_for_its_address() -> None:
         assert [(each.id, each.available) for each in view.instances] == [("old", False), ("new", False)]
         store(sandbox, "new", "a:1")
         store(sandbox, "old", "a:1", metadata={"v": "1"}, weight=2)
-        assert (picked(view), picked(tagged)) == ({"new"}, set())
+        assert picked(view) == {"new"}
+        assert picked(tagged) == set()
         store(sandbox, "new", "a:1", state=LEAVING)
         assert picked(view) == picked(tagged) == {"old"}
 
@@ -48,7 +49,8 @@ def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
     with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", panic_threshold=0.5) as panicking:
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         store(sandbox, "new", "a:1", state=UNHEALTHY)
-        assert (picked(view), picked(panicking)) == (set(), {"b", "c"})
+        assert picked(view) == set()
+        assert picked(panicking) == {"b", "c"}
 
 
 def test_instances_whose_clients_shut_down_have_deregistered() -> None:
@@ -58,7 +60,8 @@ def test_instances_whose_clients_shut_down_have_deregistered() -> None:
         for client in sandbox.clients:
             client.keeper.close(client.now() + 1)
             client.keep()
-        assert (picked(view), view.instances) == (set(), ())
+        assert picked(view) == set()
+        assert view.instances == ()
     assert not any(each.closed for each in registrations)
 
 
@@ -76,7 +79,8 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
         sandbox.clock.advance(10)
         assert picked(view) == set("ad")
         sandbox.clock.advance(20)
-        assert (picked(view), addresses(view)) == ({"a"}, ["a:1", "b:1"])
+        assert picked(view) == {"a"}
+        assert addresses(view) == ["a:1", "b:1"]
 
 
 def test_defaults_fit_the_other_arguments() -> None:

@@ -136,7 +136,8 @@ def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coor
 def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
-    all_sockets, unrelated = system.listeners, system.listeners()
+    all_sockets = system.listeners
+    unrelated = system.listeners()
     monkeypatch.setattr(system, "listeners", lambda: [each for each in all_sockets() if each not in unrelated])
     with socket.create_server(("127.0.0.1", 0)):
         assert listening.async_served_address() is None
@@ -187,7 +188,9 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
     async def inherit_slowly(self, backend):
         await backend.sleep(until=backend.now() + 0.5)  # as if it had to connect and log in
 
-    inherit, first, second = Registration._inherit_health, Check(), Check()
+    inherit = Registration._inherit_health
+    first = Check()
+    second = Check()
     monkeypatch.setattr(
         Registration, "_inherit_health", lambda *args: (run_blocking(inherit_slowly(*args)), inherit(*args))
     )
@@ -212,7 +215,8 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
 
 
 def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_available(port):
-    first, second = Check(), Check()
+    first = Check()
+    second = Check()
     options: dict[str, Any] = {"drain": 0, "check_every": 60, "check_timeout": 60}
     with (
         coord.connect("memory://") as one,

@@ -79,13 +79,16 @@ def write(file: Path, *addresses: str, **options: Any) -> None:
 
 
 def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    file, sandbox = tmp_path / "s.json", Sandbox()
+    file = tmp_path / "s.json"
+    sandbox = Sandbox()
     write(file, "a:1", "b:1", "c:1")
     assert oct(file.stat().st_mode & 0o777) == "0o600"
     client = Client(sandbox)
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file) as view:
-        assert (addresses(view), view.stale, view.in_panic_mode) == (["a:1", "b:1", "c:1"], True, False)
+        assert addresses(view) == ["a:1", "b:1", "c:1"]
+        assert view.stale is True
+        assert view.in_panic_mode is False
         picked = view.pick()
         assert picked.metadata == {"v": picked.address}
         assert f"the server is unreachable; using {file}" in caplog.text
@@ -94,7 +97,8 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
         assert [next(changes).instance.address for _ in range(3)] == ["a:1", "b:1", "c:1"]
         register(sandbox, "d:1")
         catches_up(view)
-        assert (addresses(view), view.stale) == (["d:1"], False)
+        assert addresses(view) == ["d:1"]
+        assert view.stale is False
         assert [(each.kind, each.instance.address) for each in (next(changes) for _ in range(4))] == [
             (ChangeKind.LEFT, "a:1"),
             (ChangeKind.LEFT, "b:1"),
@@ -108,11 +112,13 @@ def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     write(file, "a:1")
     with View(Client(Sandbox()), "s", cache_file=file) as view:
-        assert (addresses(view), view.stale) == ([], False)
+        assert addresses(view) == []
+        assert view.stale is False
 
 
 def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
-    file, client = tmp_path / "s.json", Client(Sandbox())
+    file = tmp_path / "s.json"
+    client = Client(Sandbox())
     write(file, "a:1")
     client.failures = [RequestRefused("no", code=7)]
     with pytest.raises(RequestRefused), View(client, "s", cache_file=file):
@@ -120,7 +126,8 @@ def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
 
 
 def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
-    file, client = tmp_path / "s.json", Client(Sandbox())
+    file = tmp_path / "s.json"
+    client = Client(Sandbox())
     write(file, "a:1")
     file.chmod(0o640)
     client.failures = list(DOWN)
@@ -130,7 +137,8 @@ def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
 
 
 def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> None:
-    file, sandbox = tmp_path / "s.json", Sandbox()
+    file = tmp_path / "s.json"
+    sandbox = Sandbox()
     for address in ("a:1", "b:1", "c:1"):
         register(sandbox, address)
     with View(Client(sandbox), "s", cache_file=file, panic_threshold=0.5) as view:
@@ -139,7 +147,8 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
         sandbox.server.expire()
         for _ in range(3):
             catches_up(view)
-        assert (addresses(view), view.in_panic_mode) == ([], True)
+        assert addresses(view) == []
+        assert view.in_panic_mode is True
         saved(view)
         assert len(json.loads(file.read_text())["state"]) == 3
         sandbox.clock.advance(61)
@@ -148,7 +157,8 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
 
 
 def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> None:
-    file, sandbox = tmp_path / "s.json", Sandbox()
+    file = tmp_path / "s.json"
+    sandbox = Sandbox()
     client = Client(sandbox)
     view = View(client, "s", cache_file=file)
     with view:
@@ -188,7 +198,8 @@ FILE = {"format": 1, "of": {"service": "s", "layout": "coord", "tags": {}}, "rev
     ],
 )
 def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture, content: str | None) -> None:
-    file, client = tmp_path / "s.json", Client(Sandbox())
+    file = tmp_path / "s.json"
+    client = Client(Sandbox())
     if content is not None:
         file.write_text(content)
     client.failures = list(DOWN)
@@ -199,16 +210,19 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def test_a_valid_file(tmp_path: Path) -> None:
-    file, client = tmp_path / "s.json", Client(Sandbox())
+    file = tmp_path / "s.json"
+    client = Client(Sandbox())
     file.write_text(json.dumps(FILE))
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file) as view:
-        assert (addresses(view), view.stale) == ([], True)
+        assert addresses(view) == []
+        assert view.stale is True
 
 
 @pytest.mark.parametrize("options", [{"tags": {"v": "a:1"}}, {"layout": "go"}])
 def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> None:
-    file, client = tmp_path / "s.json", Client(Sandbox())
+    file = tmp_path / "s.json"
+    client = Client(Sandbox())
     write(file, "a:1")
     client.failures = list(DOWN)
     with pytest.raises(CallTimeout), View(client, "s", cache_file=file, **options):
@@ -216,7 +230,8 @@ def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> No
 
 
 def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
-    file, sandbox = tmp_path / "s.json", Sandbox()
+    file = tmp_path / "s.json"
+    sandbox = Sandbox()
     registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
     with View(Client(sandbox), "s", cache_file=file, layout="go") as view:
         saved(view)

@@ -29,7 +29,8 @@ def fails() -> None:
 
 def test_not_twice_at_the_same_time() -> None:
     sandbox = Sandbox()
-    mine, other = Unique(sandbox.client(), "sync"), Unique(sandbox.client(), "sync")
+    mine = Unique(sandbox.client(), "sync")
+    other = Unique(sandbox.client(), "sync")
     with mine as held:
         held.put("rows", "7")
         with pytest.raises(AlreadyRunning), other:
@@ -81,7 +82,8 @@ def test_after_an_exception_it_runs_again_immediately() -> None:
 
 def test_waiting_for_the_other_run_and_for_the_period() -> None:
     sandbox = Sandbox()
-    runner, waiter = sandbox.client(), sandbox.client()
+    runner = sandbox.client()
+    waiter = sandbox.client()
     waiting = Unique(waiter, "sync", on_conflict="wait")
     first = Unique(runner, "sync", period="1h")
     first.__enter__()

@@ -53,7 +53,8 @@ async def prepare(bench: Bench) -> None:
 
 
 def start(bench: Bench, method: Method, token: str, **fields: Any) -> Any:
-    call, route = FakeCall(("token", token)) if token else FakeCall(), bench.table.routes[method.path]
+    call = FakeCall(("token", token)) if token else FakeCall()
+    route = bench.table.routes[method.path]
     if route.method.kind is Kind.UNARY:
         return bench.table.unary(route)(call, method.request(**fields).SerializeToString())
     return bench.table.stream(route, Context(call), FakeStream(method.request(**fields)))
@@ -63,7 +64,8 @@ def start(bench: Bench, method: Method, token: str, **fields: Any) -> Any:
 def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, token: str, text: str) -> None:
     async def scenario(bench: Bench) -> None:
         await prepare(bench)
-        proposed, costly = bench.replica.commit, Mock(return_value=False)
+        proposed = bench.replica.commit
+        costly = Mock(return_value=False)
         bench.replica.admission.over_quota = costly  # this check raises the alarm
         monkeypatch.setattr("coord.server.api.kv.check_txn", costly)
         keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]

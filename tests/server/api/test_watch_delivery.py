@@ -60,7 +60,8 @@ def test_a_client_that_stops_reading_gets_every_event_in_order_later() -> None:
         for _ in range(2 * QUEUE_RESPONSES):
             await bench.put(b"k")
         hub = bench.state.watch_hub
-        assert (hub.statistics()["pending_responses"], hub.statistics()["slow_watchers"]) == (QUEUE_RESPONSES, 1)
+        assert hub.statistics()["pending_responses"] == QUEUE_RESPONSES
+        assert hub.statistics()["slow_watchers"] == 1
         set_window(60_000)
         await asyncio.gather(*(bench.put(b"k") for _ in range(3)))
         await client.turn(20)

@@ -17,9 +17,12 @@ from coord.server.runtime.steps import finish
 from coord.server.state.lessor import CheckpointSchedule, Lease, Lessor
 from coord.server.storage.memory_backend import MemoryBackend
 
-INTERVAL, EXTEND = 300.0, 1.0
+INTERVAL = 300.0
+EXTEND = 1.0
 SEEDS = 150
-RENEWED, NOT_RENEWED, SHORT = 1, 2, 3
+RENEWED = 1
+NOT_RENEWED = 2
+SHORT = 3
 LONG = 6000
 
 
@@ -84,7 +87,8 @@ class Group:
         if not lessor.is_checkpointed(lease):
             self.kept_until[lease] = self.now + ttl
             return
-        leader, term = self.leader, self.term
+        leader = self.leader
+        term = self.term
 
         def reported() -> None:
             if self.leader is leader and self.term == term:
@@ -126,7 +130,8 @@ class Group:
         """Elect another leader, which has some of the proposed entries. The old one may continue to propose."""
         self.commit()
         self.proposed.clear()
-        old, self.leader = self.leader, self.random.choice([each for each in self.members if each is not self.leader])
+        old = self.leader
+        self.leader = self.random.choice([each for each in self.members if each is not self.leader])
         self.term += 1
         self.apply(self.leader)
         self.leader.lessor.promote(self.now, EXTEND)

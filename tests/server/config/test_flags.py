@@ -97,7 +97,8 @@ def test_invalid_durations(text: str) -> None:
 
 def test_durations_reach_the_field_in_its_unit() -> None:
     made = config_of("--warning-apply-duration=2s", "--grpc-keepalive-interval=1h")
-    assert (made.warning_apply_ms, made.grpc_keepalive_interval_s) == (2000, 3600)
+    assert made.warning_apply_ms == 2000
+    assert made.grpc_keepalive_interval_s == 3600
 
 
 def test_lists_are_split_at_commas() -> None:
@@ -111,10 +112,13 @@ def test_the_experimental_prefix_of_older_releases_is_understood() -> None:
 
 def test_feature_gates_set_the_same_fields_as_flags() -> None:
     made = config_of("--feature-gates=LeaseCheckpoint=true,InitialCorruptCheck=true,StopGRPCServiceOnDefrag=true")
-    assert (made.lease_checkpoint, made.initial_corrupt_check, made.lease_checkpoint_persist) == (True, True, False)
+    assert made.lease_checkpoint is True
+    assert made.initial_corrupt_check is True
+    assert made.lease_checkpoint_persist is False
     assert not config_of("--feature-gates=LeaseCheckpoint=false").lease_checkpoint
     older = config_of("--experimental-enable-lease-checkpoint", "--experimental-corrupt-check-time=10m")
-    assert (older.lease_checkpoint, older.corrupt_check_s) == (True, 600)
+    assert older.lease_checkpoint is True
+    assert older.corrupt_check_s == 600
 
 
 def test_flags_that_kubernetes_distributions_pass_are_accepted() -> None:
@@ -165,7 +169,8 @@ def test_zero_means_the_default_where_etcd_accepts_it() -> None:
 
 def test_clients_and_members_have_separate_certificates() -> None:
     config = config_of("--cert-file=a", "--key-file=b", "--peer-cert-file=c", "--peer-key-file=d")
-    assert (config.client_security.cert_file, config.peer_security.key_file) == ("a", "d")
+    assert config.client_security.cert_file == "a"
+    assert config.peer_security.key_file == "d"
 
 
 @pytest.mark.parametrize(
@@ -250,7 +255,9 @@ def test_a_file_uses_the_names_of_the_flags(tmp_path: Path) -> None:
         "watch-progress-notify-interval: 1000000000\nnonsense: 3\n",
     )
     made = flags.build(found)
-    assert (made.name, made.max_txn_ops, made.unsafe_no_fsync) == ("x", 4, True)
+    assert made.name == "x"
+    assert made.max_txn_ops == 4
+    assert made.unsafe_no_fsync is True
     assert made.log_outputs == ("stderr", "/dev/null")
     assert made.listen_client_urls == ("http://127.0.0.1:1", "http://127.0.0.1:2")
     assert made.watch_progress_interval_s == 1
@@ -327,7 +334,8 @@ def test_a_backup_interval_below_a_second_needs_a_unit(tmp_path: Path) -> None:
     def interval(value: object) -> float:
         return flags.build(read(tmp_path, f"backup-interval: {value}")).backup_interval_s
 
-    assert (interval(10**9), interval("500ms")) == (1, 0.5)
+    assert interval(10**9) == 1
+    assert interval("500ms") == 0.5
     assert read(tmp_path, "backup-interval: 0") == {"backup-interval": "0ns"}
     for value in (3600, 10**9 - 1):
         with pytest.raises(ConfigError, match="backup-interval: 1h"):

@@ -23,7 +23,9 @@ from coord.server.peers.protocol import Introduction
 from coord.server.replica.environment import Environment
 from tests.server.membership.test_founding import founder
 
-A, B, C = "http://a:1", "http://b:1", "http://c:1"
+A = "http://a:1"
+B = "http://b:1"
+C = "http://c:1"
 LAST_ID = (1 << 64) - 1
 
 

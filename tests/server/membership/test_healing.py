@@ -29,7 +29,8 @@ class Leader:
         self.connected = {*range(1, connected + 1)}
         replica = Mock(wait_linearizable=AsyncMock(), propose_change=AsyncMock(side_effect=self.members.change))
         self.replica = replica
-        replica.state.members, replica.environment.monotonic = self.members, float
+        replica.state.members = self.members
+        replica.environment.monotonic = float
         network = Mock(connected=lambda member: member in self.connected)
         network.dialer.call = AsyncMock(return_value=MembersResponse(newcomer={"member": {"ID": NEW}}))
         self._healing = Healing(replica, network, verified_peers=True)

@@ -53,7 +53,8 @@ def promote(number: int) -> Change:
     return lambda changes: changes.promote(number)
 
 
-ADD, LEARN = add(NEW), add(NEW_LEARNER)
+ADD = add(NEW)
+LEARN = add(NEW_LEARNER)
 
 
 @pytest.mark.parametrize(
@@ -114,4 +115,6 @@ def test_a_replacement_inherits_the_role_and_the_urls(role: str, promoted: bool)
     members.change(MembershipChange(kind=MembershipChange.REPLACE, member=Member(ID=3, peerURLs=["x"]), replaced=2))
     members.load()
     assert members.list()[1:] == [Member(ID=3, peerURLs=["b"], isLearner=True)]
-    assert (members.is_removed(2), members.is_removed_url("b"), members.is_catching_up(3)) == (True, False, promoted)
+    assert members.is_removed(2) is True
+    assert members.is_removed_url("b") is False
+    assert members.is_catching_up(3) == promoted

@@ -43,7 +43,8 @@ def test_it_covers_revision_keys_and_records_up_to_the_revision():
 
 
 def test_a_tombstone_at_the_compact_revision_is_not_hashed():
-    one, two = Store(MemoryBackend()), Store(MemoryBackend())
+    one = Store(MemoryBackend())
+    two = Store(MemoryBackend())
     for store in (one, two):
         store.put(b"keep", b"", 0)
         store.put(b"gone", b"", 0)

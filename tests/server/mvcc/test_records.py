@@ -37,7 +37,9 @@ def test_a_record_is_the_protobuf_encoding(kv):
     key, create, mod, version, value, lease = kv
     message = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease)
     encoded = encode_record(key, create or 1, mod or 1, version or 1, value, lease)
-    message.create_revision, message.mod_revision, message.version = create or 1, mod or 1, version or 1
+    message.create_revision = create or 1
+    message.mod_revision = mod or 1
+    message.version = version or 1
     assert encoded == message.SerializeToString()
 
 

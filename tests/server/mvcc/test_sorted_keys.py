@@ -34,7 +34,9 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
             keys.add_sorted(new)
             model |= chosen
         assert list(keys) == sorted(model)
-        start, end, limit = rng.choice(KEYS), rng.choice([None, *KEYS]), rng.choice([None, *range(30)])
+        start = rng.choice(KEYS)
+        end = rng.choice([None, *KEYS])
+        limit = rng.choice([None, *range(30)])
         expected = sorted(key for key in model if start <= key and (end is None or key < end))
         assert keys.select(start, end, limit) == expected[:limit]
         assert keys.count(start, end) == len(expected)

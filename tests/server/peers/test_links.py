@@ -78,7 +78,8 @@ def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch: pyte
             raise asyncio.CancelledError
 
     async def check() -> None:
-        urls, certificates = ["http://127.0.0.1:1"], Certificates(Security())
+        urls = ["http://127.0.0.1:1"]
+        certificates = Certificates(Security())
         await asyncio.wait((connections.OutgoingConnection(urls, "/", certificates, tuple, _ignore, _ignore)._task,))
 
     monkeypatch.setattr(asyncio, "sleep", sleep)

@@ -56,7 +56,8 @@ class LogMachine(RuleBasedStateMachine):
     @rule()
     def end_write(self) -> None:
         assert self.writing is not None
-        (snapshot, entries), self.writing = self.writing, None
+        (snapshot, entries) = self.writing
+        self.writing = None
         if snapshot is not None:
             self.storage.install(snapshot)
             self.log.unstable.snapshot_installed(snapshot.index)
@@ -90,7 +91,8 @@ class LogMachine(RuleBasedStateMachine):
     @invariant()
     def reads_like_a_list(self) -> None:
         first = min(self.terms) + 1
-        assert (self.log.first_index, self.log.last_index) == (first, self.last)
+        assert self.log.first_index == first
+        assert self.log.last_index == self.last
         assert {index: self.log.term(index) for index in self.terms} == self.terms
         found = self.log.entries(first, self.last + 1, 1 << 30)
         assert [(entry.index, entry.term) for entry in found] == sorted(self.terms.items())[1:]

@@ -35,16 +35,22 @@ def test_a_gap_is_an_error():
 def test_compaction():
     storage = log(1, 2, 3, 4)
     storage.compact(1)
-    assert (storage.first_index(), storage.term(1), terms(storage)) == (2, 1, [2, 3, 4])
+    assert storage.first_index() == 2
+    assert storage.term(1) == 1
+    assert terms(storage) == [2, 3, 4]
     storage.compact(3)
-    assert (storage.first_index(), storage.term(3), terms(storage)) == (4, 3, [4])
+    assert storage.first_index() == 4
+    assert storage.term(3) == 3
+    assert terms(storage) == [4]
     for index in (2, 3):
         with pytest.raises(Compacted):
             storage.compact(index)
     with pytest.raises(Unavailable):
         storage.compact(5)
     storage.compact(4)
-    assert (storage.first_index(), storage.last_index(), terms(storage)) == (5, 4, [])
+    assert storage.first_index() == 5
+    assert storage.last_index() == 4
+    assert terms(storage) == []
 
 
 def test_compacted_and_missing_entries():
@@ -80,7 +86,10 @@ def test_an_older_snapshot_is_refused():
     with pytest.raises(SnapshotOutOfDate):
         storage.install(SnapshotMetadata(2, 2, CONF))
     storage.install(SnapshotMetadata(9, 4, CONF))
-    assert (storage.first_index(), storage.last_index(), storage.term(9), terms(storage)) == (10, 9, 4, [])
+    assert storage.first_index() == 10
+    assert storage.last_index() == 9
+    assert storage.term(9) == 4
+    assert terms(storage) == []
 
 
 @pytest.mark.parametrize(("size", "count"), [(0, 1), (4, 1), (9, 1), (10, 2), (14, 2), (15, 3), (99, 3)])
@@ -93,7 +102,8 @@ def test_compaction_index():
     """After random appends, replacements and compactions."""
     draw = random.Random(7)
     for _ in range(200):
-        storage, last = MemoryStorage(CONF), 0
+        storage = MemoryStorage(CONF)
+        last = 0
         for _ in range(draw.randrange(1, 12)):
             first = draw.randint(storage.first_index(), last + 1)
             last = first + draw.randrange(6)

@@ -12,7 +12,8 @@ from tests.support.faulty_files import LossyFiles
 
 
 def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path) -> None:
-    files, metrics = LossyFiles(), Metrics()
+    files = LossyFiles()
+    metrics = Metrics()
     failures: list[BaseException] = []
 
     async def write() -> None:
@@ -25,5 +26,6 @@ def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path) -> No
         await writer.close()
 
     asyncio.run(write())
-    assert (failures, metrics.fsync_seconds.count) == ([], 2)
+    assert failures == []
+    assert metrics.fsync_seconds.count == 2
     assert open_log(files.crash(), tmp_path)[1].hard_state == HardState(1, 1, 2)

@@ -11,7 +11,9 @@ from coord.server.server import Server
 
 
 def test_short_calls_between_two_checks_count_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, calls, asked = [0.0], [0], [0]
+    now = [0.0]
+    calls = [0]
+    asked = [0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(Server, "connections", 0)
     monkeypatch.setattr(Server, "calls", property(lambda _: calls[0]))

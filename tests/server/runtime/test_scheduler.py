@@ -43,7 +43,8 @@ async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
 
 @on_loop
 async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
-    scheduler, taken = Scheduler(asyncio.get_running_loop()), list[str]()
+    scheduler = Scheduler(asyncio.get_running_loop())
+    taken = list[str]()
     scheduler.start(work("w", taken, [WAIT]))
     jobs = [scheduler.start(work(name, taken), lane) for name, lane in (("a", 1), ("b", 1), ("c", 2))]
     scheduler.start(work("!", taken, [STEP] * 10), APPLY)
@@ -55,7 +56,8 @@ async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
 
 @on_loop
 async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
-    scheduler, taken = Scheduler(asyncio.get_running_loop()), list[str]()
+    scheduler = Scheduler(asyncio.get_running_loop())
+    taken = list[str]()
     first: Pending[None] = Pending()
     cancelled = after(first, lambda: scheduler.start(work("cancelled", taken)))
     first.resolve(None)

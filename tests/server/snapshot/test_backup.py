@@ -37,7 +37,8 @@ class Site:
     """The directories and the metrics port of a server."""
 
     def __init__(self, home: Path, port: int) -> None:
-        self.home, self.port = home, port
+        self.home = home
+        self.port = port
 
     def server(self, interval: float) -> EmbeddedServer:
         return EmbeddedServer(
@@ -83,7 +84,8 @@ def test_backups_are_rotated_and_can_be_restored(site: Site, tmp_path: Path) -> 
     other_cluster.unlink()
     assert len(site.files()) in (2, 3)  # the server may have stopped before it deleted the oldest
     newest = site.files()[-1]
-    assert (newest.stat().st_mode & 0o777, newest.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+    assert newest.stat().st_mode & 0o777 == 0o600
+    assert newest.parent.stat().st_mode & 0o777 == 0o700
     restore(newest, ServerConfig(data_dir=str(tmp_path / "restored")))
     with EmbeddedServer(tmp_path / "restored") as server, coord.connect(server.url) as client:
         assert [each.value for each in client.range("key").items] == [b"value"]

@@ -44,7 +44,9 @@ def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -
     file.write_bytes(snapshot_of(backend))
     with open_backup(file) as database:
         status = read_status(database)
-    assert (status.revision, status.keys, status.size) == (9002, 8999, file.stat().st_size - 32)
+    assert status.revision == 9002
+    assert status.keys == 8999
+    assert status.size == file.stat().st_size - 32
     restore(file, ServerConfig(data_dir=str(tmp_path / "data")))
     restored = LmdbBackend.open(RealFiles(), tmp_path / "data" / "member" / "db")
     for bucket in (Bucket.KEY, Bucket.AUTH_USERS):
@@ -53,7 +55,8 @@ def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -
 
 
 def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
-    file, config = tmp_path / "snapshot", ServerConfig(data_dir=str(tmp_path / "data"))
+    file = tmp_path / "snapshot"
+    config = ServerConfig(data_dir=str(tmp_path / "data"))
     saved = snapshot_of(MemoryBackend())
     for data, message in (
         (saved.replace(b"clusterVersion", b"clusterVersiom"), "expected sha256"),

@@ -73,7 +73,8 @@ def read_all_keys(directory: Path) -> None:
 
 @pytest.mark.slow
 def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
-    file, target = tmp_path / "snapshot", tmp_path / "new" / "data"
+    file = tmp_path / "snapshot"
+    target = tmp_path / "new" / "data"
     config = ServerConfig(data_dir=str(target))
     outcomes: Counter[str] = Counter()
     for seed in range(INPUTS):

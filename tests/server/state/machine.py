@@ -15,7 +15,9 @@ from coord.server.state.validation import check_range, check_txn
 from coord.server.storage.memory_backend import MemoryBackend
 from tests.server.invariants import check_hub, check_key_index, check_lessor
 
-CLUSTER, MEMBER, TERM = 0xC000000000000001, 0xA, 4
+CLUSTER = 0xC000000000000001
+MEMBER = 0xA
+TERM = 4
 
 
 class Machine:

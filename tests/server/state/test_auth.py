@@ -47,8 +47,10 @@ def test_users_and_roles_survive_a_restart() -> None:
     machine.apply(role_add=pb.AuthRoleAddRequest(name="r"))
     machine.apply(role_grant_permission=pb.AuthRoleGrantPermissionRequest(name="r", perm=auth_pb2.Permission(key=b"k")))
     machine.apply(auth_enable=pb.AuthEnableRequest())
-    before, after = machine.sm.auth, machine.restarted().sm.auth
-    assert (after.enabled, after.revision) == (True, 5)
+    before = machine.sm.auth
+    after = machine.restarted().sm.auth
+    assert after.enabled is True
+    assert after.revision == 5
     assert after.password_of("root") == b"hash"
     assert after.user("root") == before.user("root")
     assert after.role("r") == before.role("r")

@@ -111,7 +111,8 @@ def test_an_entry_of_an_unknown_kind_stops_the_machine(machine):
 
 
 def test_the_same_log_leads_to_the_same_bytes():
-    one, two = Machine(), Machine()
+    one = Machine()
+    two = Machine()
     two.now = 5e6
     for machine in (one, two):
         machine.grant(7)

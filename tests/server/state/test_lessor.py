@@ -305,7 +305,8 @@ def test_random_operations(seed, backend):
     rng = random.Random(seed)
     lessor = Lessor(backend)
     lessor.promote(0.0, 0.0)
-    now, shift = 0.0, 0.0
+    now = 0.0
+    shift = 0.0
     expiry: dict[int, float] = {}
     doomed: set[int] = set()  # already due, so a pause does not extend them
     for _ in range(600):
@@ -334,7 +335,8 @@ def test_random_operations(seed, backend):
                 del expiry[lease]
                 doomed.discard(lease)
             case "pause" if rng.random() < 0.2:
-                now, shift = now + 30.0, shift + 30.0
+                now = now + 30.0
+                shift = shift + 30.0
                 lessor.lengthen_all(30.0)
                 expiry = {one: instant + 30.0 for one, instant in expiry.items()}
             case _:

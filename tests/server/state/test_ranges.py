@@ -61,7 +61,8 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
             machine.put(rng.choice(keys), bytes([rng.randint(97, 102)]))
     for _ in range(60):
         revision = rng.choice([0, rng.randint(1, machine.sm.revision)])
-        start, end = rng.choice(keys), rng.choice([*keys, b"\0"])
+        start = rng.choice(keys)
+        end = rng.choice([*keys, b"\0"])
         request = pb.RangeRequest(
             key=start,
             range_end=end,
@@ -71,7 +72,8 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
             count_only=rng.random() < 0.1,
         )
         if rng.random() < 0.3:
-            request.min_mod_revision, request.max_create_revision = rng.randint(0, 40), rng.randint(0, 90)
+            request.min_mod_revision = rng.randint(0, 40)
+            request.max_create_revision = rng.randint(0, 90)
         everything = read(machine.sm.store, b"", None, revision or machine.sm.revision)
         kvs = [KeyValue.FromString(one) for one in everything]
         kvs = [kv for kv in kvs if start <= kv.key and (end == b"\0" or kv.key < end)]
@@ -80,7 +82,8 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
         expected, more, count = naive(kvs, request)
         field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
         assert [getattr(kv, field) for kv in response.kvs] == [getattr(kv, field) for kv in expected]
-        assert (response.more, response.count) == (more, count)
+        assert response.more == more
+        assert response.count == count
         if not request.limit:
             assert sorted(kv.key for kv in response.kvs) == sorted(kv.key for kv in expected)
 
@@ -128,14 +131,16 @@ def test_a_compaction_between_the_slices_removes_nothing(big):
 
 def test_a_paged_read_is_linear_while_others_write(big):
     requests = [Range(key=b"0", range_end=end, limit=100, revision=at) for end in (b"3", b"9") for at in (2501, 3501)]
-    totals, work = (2500, 3000, 2500, 3500), 0
+    totals = (2500, 3000, 2500, 3500)
+    work = 0
     for done in range(0, 2500, 100):
         big.delete(b"%04d" % (done + 150))
         for request, total in zip(requests, totals, strict=True):
             units, parts = zip(*ranges.read(big.sm.store, request, big.sm.revision), strict=True)
             page = pb.RangeResponse.FromString(b"".join(parts))
             assert [int(kv.key) for kv in page.kvs] == list(range(done, done + 100))
-            assert (page.count, page.more) == (total - done, total > done + 100)
+            assert page.count == total - done
+            assert page.more == (total > done + 100)
             request.key = page.kvs[-1].key + b"\0"
             work += sum(units)
     assert work < 8 * sum(totals)
@@ -146,7 +151,9 @@ def reading(*reads: pb.RangeRequest) -> pb.TxnRequest:
 
 
 def test_a_transaction_of_large_reads_sees_one_revision(big):
-    start, end, now = b"\0", b"\0", big.put(b"0005", b"again").header.revision
+    start = b"\0"
+    end = b"\0"
+    now = big.put(b"0005", b"again").header.revision
     request = reading(
         pb.RangeRequest(key=start, range_end=end),
         pb.RangeRequest(key=b"0011"),
@@ -175,7 +182,8 @@ def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
     fast, slow = (
         (part for _, part in ranges.stream_parts(big.sm.store, request, big.sm.header_field)) for _ in range(2)
     )
-    first, _ = next(fast), next(slow)
+    first = next(fast)
+    _ = next(slow)
     big.delete(b"0002", b"\0")
     assert pb.RangeResponse.FromString(b"".join((first, *fast))) == before
     big.compact(big.sm.revision)
@@ -207,4 +215,6 @@ def test_a_sorted_read_of_the_current_revision_skips_deleted_keys(machine, monke
     monkeypatch.setattr(machine.sm.store.index, "select_with_deleted", walked)
     request = Range(key=b"lock/", range_end=b"lock0", limit=1, sort_target=Range.CREATE, sort_order=Range.ASCEND)
     response = pb.RangeResponse.FromString(machine.sm.range(request))
-    assert ([kv.key for kv in response.kvs], response.count, response.more) == ([b"lock/last"], 1, False)
+    assert [kv.key for kv in response.kvs] == [b"lock/last"]
+    assert response.count == 1
+    assert response.more is False

@@ -78,11 +78,13 @@ def filled(keys: int = KEYS, value: bytes = b"v") -> tuple[Machine, CountingBack
 def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any]) -> None:
     machine, backend = filled()
     hub = machine.sm.watch_hub
-    current, late = hub.open(lambda: None), hub.open(lambda: None)
+    current = hub.open(lambda: None)
+    late = hub.open(lambda: None)
     current.create(create(**ALL, prev_kv=True))
     seen = []
     for _ in backend.pauses(machine.sm.begin(Envelope(version=1, **body))):
-        first, count = machine.range(b"k0000"), machine.range(**ALL, count_only=True).count
+        first = machine.range(b"k0000")
+        count = machine.range(**ALL, count_only=True).count
         compared = machine.read_txn(pb.TxnRequest(compare=[pb.Compare(key=b"k0000", lease=1, target="LEASE")]))
         seen.append((first.header.revision, first.count, count, compared.succeeded))
         current.progress()
@@ -134,9 +136,11 @@ def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> N
     machine, backend = filled()
     for lease in range(2, KEYS + 1):
         machine.sm.lessor.grant(lease, 60, 0.0)  # `machine.grant` would check all invariants each time
-    keys, leases = pb.LeaseTimeToLiveRequest(ID=1, keys=True), partial(machine.sm.lease_leases, Envelope())
+    keys = pb.LeaseTimeToLiveRequest(ID=1, keys=True)
+    leases = partial(machine.sm.lease_leases, Envelope())
     assert len(list(backend.pauses(machine.sm.lease_time_to_live(keys)))) >= KEYS // STEP
     assert len(list(backend.pauses(leases()))) >= KEYS // STEP
     started = machine.sm.lease_time_to_live(keys), leases()
     machine.apply(lease_revoke=pb.LeaseRevokeRequest(ID=1))
-    assert (len(finish(started[0]).keys), len(finish(started[1]).leases)) == (KEYS, KEYS)
+    assert len(finish(started[0]).keys) == KEYS
+    assert len(finish(started[1]).leases) == KEYS

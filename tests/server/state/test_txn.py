@@ -68,7 +68,9 @@ def test_a_put_after_a_delete_of_the_key_is_a_creation(machine):
     machine.put(b"zz", b"old")
     machine.txn([op_delete(b"k", b"\0"), op_put(b"zz", b"new")])
     kv = machine.range(b"zz").kvs[0]
-    assert (kv.create_revision, kv.version, kv.value) == (3, 1, b"new")
+    assert kv.create_revision == 3
+    assert kv.version == 1
+    assert kv.value == b"new"
     assert machine.restarted().range(b"zz").kvs[0] == kv
 
 

@@ -19,7 +19,9 @@ from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.server.storage.reading import CHUNK, CHUNK_BYTES
 from tests.support.faulty_files import DATABASE, Fault, FaultyFiles, LossyFiles
 
-KEY, LEASE, META = Bucket.KEY, Bucket.LEASE, Bucket.META
+KEY = Bucket.KEY
+LEASE = Bucket.LEASE
+META = Bucket.META
 
 
 @pytest.fixture
@@ -78,7 +80,9 @@ def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
     backend.flush()
     assert backend.get(KEY, b"whole") == b"changed by the part"
     after = LmdbBackend.open(files.crash(), tmp_path)
-    assert (after.get(KEY, b"whole"), after.get(KEY, b"part"), after.get(KEY, b"gone")) == (b"1", None, None)
+    assert after.get(KEY, b"whole") == b"1"
+    assert after.get(KEY, b"part") is None
+    assert after.get(KEY, b"gone") is None
     assert after.applied == (1, 1)
     after.close()
 
@@ -127,7 +131,8 @@ def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: i
     for name in (_key(6), _key(6) + b"t", _key(4300) + b"t", _key(999999)):
         backend.put(KEY, name, b"written")
         expected[name] = b"written"
-    low, high = _key(start), None if end is None else _key(end)
+    low = _key(start)
+    high = None if end is None else _key(end)
     wanted = sorted(item for item in expected.items() if item[0] >= low and (high is None or item[0] < high))
     assert list(backend.scan(KEY, low, high)) == wanted
 
@@ -202,7 +207,8 @@ def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBac
     worker.join()
     assert found == [(1, 1), list(range(10)), (b"v5", None)]
     with backend.database_reader() as later:
-        assert (later.applied, sum(map(len, later.chunks(KEY)))) == ((3, 1), 30)
+        assert later.applied == (3, 1)
+        assert sum(map(len, later.chunks(KEY))) == 30
 
 
 def test_an_open_reader_keeps_the_backend_open(tmp_path: Path) -> None:
@@ -222,7 +228,8 @@ def test_sizes_grow_with_what_is_written_and_free_pages_stay_allocated(backend: 
     assert backend.size - empty > 200_000, "unflushed changes count too"
     backend.seal(1, 1)
     backend.flush()
-    full, used = backend.size, backend.size_in_use
+    full = backend.size
+    used = backend.size_in_use
     assert full - empty > 200_000
     assert used > 200_000
     for number in range(200):
@@ -427,10 +434,12 @@ def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) 
         failure = patch("os.fsync", side_effect=OSError(errno.ENOSPC, "no space"))
         with failure, pytest.raises(BackendFull, match=r"probably because the disk is full: .*no space"):
             backend.write_copy()
-        assert (set(tmp_path.iterdir()), backend.in_use) == (before, False)
+        assert set(tmp_path.iterdir()) == before
+        assert backend.in_use is False
         backend.write_copy()
     with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
-        assert (set(tmp_path.iterdir()), backend.get(KEY, _key(2))) == (before, b"v2")
+        assert set(tmp_path.iterdir()) == before
+        assert backend.get(KEY, _key(2)) == b"v2"
 
 
 def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path: Path) -> None:
@@ -440,4 +449,5 @@ def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path:
         other.flush()
     _fill(backend, range(5), 1)
     backend.reopen(RealFiles(), tmp_path, source)
-    assert (backend.applied, list(backend.scan(KEY))) == ((7, 1), [(_key(0), b"v0")])
+    assert backend.applied == (7, 1)
+    assert list(backend.scan(KEY)) == [(_key(0), b"v0")]

@@ -83,7 +83,8 @@ class BackendModel(RuleBasedStateMachine):
     def finish_flush(self) -> None:
         assert self.job is not None
         self.backend.finish_flush(self.job)
-        self.job, self.ran = None, False
+        self.job = None
+        self.ran = False
 
     @rule()
     def flush_now(self) -> None:
@@ -98,7 +99,8 @@ class BackendModel(RuleBasedStateMachine):
         old._read_transaction.abort()
         old._environment.close()
         self.backend = self._open()
-        self.job, self.ran = None, False
+        self.job = None
+        self.ran = False
         assert self.backend.applied[0] == self.synced
         self.now = {bucket: dict(records) for bucket, records in self.at[self.synced].items()}
 

@@ -127,7 +127,8 @@ def test_a_data_directory_can_be_entered_only_by_its_owner(tmp_path: Path) -> No
     data = DataDir(RealFiles(), tmp_path / "data")
     for directory in (data.root, data.member, data.wal, data.db):
         assert system.is_private(directory)
-    assert (data.wal, data.db) == (tmp_path / "data" / "member" / "wal", tmp_path / "data" / "member" / "db")
+    assert data.wal == tmp_path / "data" / "member" / "wal"
+    assert data.db == tmp_path / "data" / "member" / "db"
     data.close()
 
 

@@ -64,7 +64,8 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     assert recovered.entries == ENTRIES[MARK.index :]
     assert recovered.mark == MARK
     assert recovered.hard_state == HardState(3, 2, 7)
-    assert (recovered.metadata.cluster_id, recovered.metadata.member_id) == (METADATA.cluster_id, METADATA.member_id)
+    assert recovered.metadata.cluster_id == METADATA.cluster_id
+    assert recovered.metadata.member_id == METADATA.member_id
     wal.close()
     backend = LmdbBackend.open(RealFiles(), tmp_path / "db", map_size=1 << 20)
     assert backend.applied == (6, 3)

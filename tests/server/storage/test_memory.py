@@ -12,7 +12,8 @@ from coord.server.storage.memory_backend import MemoryBackend
 @pytest.mark.parametrize("seed", range(5))
 def test_it_is_a_sorted_map(seed):
     rng = random.Random(seed)
-    backend, expected = MemoryBackend(), {}
+    backend = MemoryBackend()
+    expected = {}
     for _ in range(400):
         key = b"%d" % rng.randint(0, 60)
         match rng.choice(["put", "put", "delete", "scan"]):
@@ -23,7 +24,8 @@ def test_it_is_a_sorted_map(seed):
                 expected.pop(key, None)
                 backend.delete(Bucket.KEY, key)
             case _:
-                start, end = b"%d" % rng.randint(0, 60), rng.choice([None, b"%d" % rng.randint(0, 60)])
+                start = b"%d" % rng.randint(0, 60)
+                end = rng.choice([None, b"%d" % rng.randint(0, 60)])
                 there = [(key, expected[key]) for key in sorted(expected) if key >= start and (not end or key < end)]
                 assert list(backend.scan(Bucket.KEY, start, end)) == there
         assert backend.get(Bucket.KEY, key) == expected.get(key)

@@ -24,7 +24,8 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
     assert recovered.entries == written
     assert recovered.hard_state == HardState(2, 7, 2)
     assert recovered.mark == SnapshotMetadata(0, 0)
-    assert (recovered.metadata.cluster_id, recovered.metadata.member_id) == (METADATA.cluster_id, METADATA.member_id)
+    assert recovered.metadata.cluster_id == METADATA.cluster_id
+    assert recovered.metadata.member_id == METADATA.member_id
     assert recovered.torn_bytes == 0
     wal.close()
 
@@ -142,10 +143,8 @@ def test_a_mark_on_the_last_entry_of_a_purged_segment_is_kept(tmp_path: Path) ->
     assert wal.purge(3) == 1, "the record of the mark was purged too"
     wal.close()
     _, recovered = open_log(RealFiles(), tmp_path)
-    assert (recovered.mark, recovered.entries) == (
-        SnapshotMetadata(3, 9, ConfState((5, 6))),
-        [entry(4, 9, b"x" * 1000)],
-    )
+    assert recovered.mark == SnapshotMetadata(3, 9, ConfState((5, 6)))
+    assert recovered.entries == [entry(4, 9, b"x" * 1000)]
 
 
 class _Recorder(RealFiles):

@@ -396,7 +396,8 @@ class _Run:
         assert matching, (recovered, allowed)
         self.model = matching[-1]
         # An unsynced commit index may be lost; term and vote may not.
-        promised, found = self.model.hard_state, recovered.hard_state
+        promised = self.model.hard_state
+        found = recovered.hard_state
         assert found.commit <= max(promised.commit, self.model.mark.index)
         assert found.term >= promised.term
         self.model.hard_state = found

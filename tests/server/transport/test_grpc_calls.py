@@ -73,7 +73,8 @@ class Bench(Client):
         return stream_id
 
     def answers(self, stream_id: int, kind: Any) -> list[Any]:
-        body, found = self.body(stream_id), []
+        body = self.body(stream_id)
+        found = []
         while body:
             size = 5 + int.from_bytes(body[1:5], "big")
             found.append(kind.FromString(body[5:size]))
@@ -128,7 +129,8 @@ def test_a_refusal_returns_its_code_and_text() -> None:
 
     async def what(bench: Bench) -> None:
         code, text = bench.status(bench.call(PUT)) or (0, "")
-        assert (code, text) == (statuses.NOT_FOUND, "nothing: 100 %25 of Gr%C3%BC%C3%9Fe%0A")
+        assert code == statuses.NOT_FOUND
+        assert text == "nothing: 100 %25 of Gr%C3%BC%C3%9Fe%0A"
         assert bench.codes == {statuses.NOT_FOUND: 1}
         assert bench.broken == []
 
@@ -267,7 +269,8 @@ def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> 
         headers.insert(at, (name, value))
         (response,) = bench.of(bench.ask(message(PUT), headers), h2.events.ResponseReceived)
         found = dict(response.headers)
-        assert (found[":status"], found["grpc-status"]) == (http_status, str(code))
+        assert found[":status"] == http_status
+        assert found["grpc-status"] == str(code)
 
     play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
 
@@ -468,9 +471,11 @@ def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest
 
     async def what(bench: Bench) -> None:
         bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-        first, second = bench.begin(), bench.begin()
+        first = bench.begin()
+        second = bench.begin()
         await bench.turn()
-        assert (bench.status(first), bench.status(second)) == (None, tuple(_TOO_SLOW))
+        assert bench.status(first) is None
+        assert bench.status(second) == tuple(_TOO_SLOW)
         bench.h2.reset_stream(first)
         third = bench.begin()
         await bench.turn()
@@ -534,7 +539,8 @@ def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
 @pytest.mark.parametrize("same_call", [True, False])
 def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
     async def what(bench: Bench) -> None:
-        call, other = bench.begin(_renewal(1)), bench.begin()
+        call = bench.begin(_renewal(1))
+        other = bench.begin()
         bench.h2.end_stream(call)
         bench.h2.reset_stream(call if same_call else other, frames.CANCEL)
         last = bench.call(_renewal(2))
@@ -557,19 +563,23 @@ def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed: int) -> None:
-    random, delayed = Random(seed), deque[Callable[[], None]]()
+    random = Random(seed)
+    delayed = deque[Callable[[], None]]()
 
     def handler(ctx: Context, requests: list[Any]) -> Any:
         assert not delayed, "a batch was started before the previous one had finished"
-        responses, later = _renewed(requests[: random.randint(1, 3)]), Pending[list[bytes]]()
+        responses = _renewed(requests[: random.randint(1, 3)])
+        later = Pending[list[bytes]]()
         if random.random() < 0.5:
             return responses
         delayed.append(lambda: later.resolve(responses))
         return later
 
     async def what(bench: Bench) -> None:
-        call, leases = bench.begin(), list(range(1, 100))
-        data, size = b"".join(message(_renewal(each)) for each in leases), len(message(_renewal(1)))
+        call = bench.begin()
+        leases = list(range(1, 100))
+        data = b"".join(message(_renewal(each)) for each in leases)
+        size = len(message(_renewal(1)))
         while data or len(_renewed_ids(bench, call)) < len(leases):
             at = random.choice((0, 1, size, size, size, size, 3 * size, len(data) % size))
             bench.h2.send_data(call, data[:at])
@@ -635,7 +645,8 @@ def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: py
     monkeypatch.setattr(grpc_calls, "_BATCH_REQUESTS", 1)
 
     async def what(bench: Bench) -> None:
-        call, request = bench.begin(), message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+        call = bench.begin()
+        request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
         for _ in range(STREAM_WINDOW // len(request) + 1):
             bench.h2.send_data(call, request)  # raises an exception if the window is closed
             bench.exchange()
@@ -651,7 +662,8 @@ def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
         return batches[-1]
 
     async def what(bench: Bench) -> None:
-        call, request = bench.begin(_renewal(1)), message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+        call = bench.begin(_renewal(1))
+        request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
         for _ in range(STREAM_WINDOW // len(request) + 1):
             bench.h2.send_data(call, request)  # raises an exception if the window is closed
             bench.exchange()
@@ -701,7 +713,9 @@ def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: int) -
             assert not alive(BatchedCall)
         finally:
             gc.enable()
-        assert (cancelled, bench.codes, bench.broken) == ([True], {code: 1}, [])
+        assert cancelled == [True]
+        assert bench.codes == {code: 1}
+        assert bench.broken == []
         assert code == statuses.CANCELLED or (bench.status(call) or (0, ""))[0] == code
 
     play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: Batch(), what)

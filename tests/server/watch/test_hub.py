@@ -73,7 +73,8 @@ def test_a_commit_nobody_watches_encodes_nothing(watched, monkeypatch):
 
 def test_closing_a_stream_removes_its_watchers(watched):
     watched.put(b"k")
-    stream, other = watched.open(), watched.open()
+    stream = watched.open()
+    other = watched.open()
     stream.create(create(b"k"))
     stream.create(create(b"a", b"z", start_revision=1))
     other.create(create(b"k"))
@@ -183,7 +184,8 @@ def test_a_small_batch_is_kept_while_other_watchers_are_served(watched):
 def test_catching_up_serves_all_watchers_in_turn(watched):
     for number in range(3000):
         watched.put(b"%d" % number)
-    far, near = watched.open(), watched.open()
+    far = watched.open()
+    near = watched.open()
     far.create(create(b"", b"\0", start_revision=2))
     near.create(create(b"", b"\0", start_revision=2990))
     steps = watched.hub.catch_up()
@@ -194,7 +196,8 @@ def test_catching_up_serves_all_watchers_in_turn(watched):
 
 @pytest.mark.parametrize(("start", "expected"), [(0, [2, 3, 4, 5, 6]), (3, [3, 4, 5, 6]), (4, [4, 5, 6]), (6, [6])])
 def test_a_watcher_keeps_its_start_revision_when_a_snapshot_is_installed(watched, start, expected):
-    leader, stream = Watched(), watched.open()
+    leader = Watched()
+    stream = watched.open()
     stream.create(create(b"k", start_revision=start))
     for _ in range(2):
         leader.put(b"k")

@@ -38,7 +38,8 @@ class Expected:
         self.progress = 0
 
     def wants(self, change: LoggedChange) -> bool:
-        key, end = self.request.key or b"\0", self.request.range_end
+        key = self.request.key or b"\0"
+        end = self.request.range_end
         inside = change.key == key if not end else change.key >= key and (end == b"\0" or change.key < end)
         kind = NO_DELETE if change.deleted else NO_PUT
         return inside and change.main >= self.first and kind not in self.request.filters
@@ -64,7 +65,8 @@ class Expected:
         self.fragments += events
         if response.fragment:
             return
-        events, self.fragments = self.fragments, []
+        events = self.fragments
+        self.fragments = []
         assert events[0][0] > self.last_revision, "a revision in two responses, or out of order"
         self.last_revision = events[-1][0]
         self.heard += events
@@ -109,7 +111,8 @@ class World:
                 store.delete([key])
                 self.reference.delete(key)
             else:
-                key, value = free.pop(self.random.randrange(len(free))), b"v" * self.random.choice([1, 90])
+                key = free.pop(self.random.randrange(len(free)))
+                value = b"v" * self.random.choice([1, 90])
                 store.put(key, value, 0)
                 self.reference.put(key, value)
         store.commit()
@@ -224,7 +227,9 @@ class World:
             and ((change.main, change.key, change.deleted) in heard or self.must_be_heard(change))
         ]
         for change, (main, key, deleted, previous) in zip(wanted, expected.heard, strict=False):
-            assert (main, key, deleted) == (change.main, change.key, change.deleted)
+            assert main == change.main
+            assert key == change.key
+            assert deleted == change.deleted
             if previous is not None:
                 assert expected.request.prev_kv
                 assert previous == change.previous

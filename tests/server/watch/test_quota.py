@@ -6,7 +6,8 @@ from tests.server.watch.watching import Watched, create, responses
 
 def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypatch):
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 100_000)
-    watched, quota = Watched(), WatchQuota()
+    watched = Watched()
+    quota = WatchQuota()
     *_, healthy = streams = [watched.open(quota) for _ in range(20)]
     for stream in streams:
         stream.create(create(b"key"))
@@ -19,8 +20,10 @@ def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypat
 
 def test_watchers_are_refused_until_others_end(monkeypatch):
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_WATCHER_BYTES", 1000)
-    watched, quota = Watched(), WatchQuota()
-    first, second = watched.open(quota), watched.open(quota)
+    watched = Watched()
+    quota = WatchQuota()
+    first = watched.open(quota)
+    second = watched.open(quota)
     first.create(create(b"x" * 1000))
     second.create(create(b"key"))
     first.close()

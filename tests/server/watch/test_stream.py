@@ -17,7 +17,8 @@ def watched():
 
 
 def test_a_full_stream_costs_nobody_else_and_catches_up(watched):
-    slow, quick = watched.open(), watched.open()
+    slow = watched.open()
+    quick = watched.open()
     slow.create(create(b"k"))
     quick.create(create(b"k"))
     heard = []

@@ -92,7 +92,8 @@ class Channel:
                     _, self._connection = await asyncio.get_running_loop().create_connection(Connection, *self._address)
                 except OSError:
                     raise Refused(UNREACHABLE) from None
-        transport, exchange = self._connection.transport, self._connection.exchange
+        transport = self._connection.transport
+        exchange = self._connection.exchange
         call = Call(self._connection, open_ended=request is None)
         message = None if request is None else request.SerializeToString()
         transport.write(exchange.start(call, call_headers("member", path, None, metadata), message))
@@ -143,7 +144,8 @@ class PeerChannel(Channel):
 
 class _Responses:
     def __init__(self, stream: contextlib.AbstractAsyncContextManager[Call], decode: Callable[[bytes], Any]) -> None:
-        self._stream, self._decode = stream, decode
+        self._stream = stream
+        self._decode = decode
         self._call: Call | None = None
 
     def __aiter__(self) -> _Responses:

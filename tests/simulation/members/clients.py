@@ -41,7 +41,10 @@ class Clients:
         self.calm = calm
         self._stopping = asyncio.Event()
         self.counts: Counter[str] = Counter()
-        self._world, self._random, self._history, self._machines = world, world.random, history, machines
+        self._world = world
+        self._random = world.random
+        self._history = history
+        self._machines = machines
         self._channels: dict[str, Channel] = {}
 
     def host(self) -> str:
@@ -81,7 +84,8 @@ class Clients:
 
     async def call(self, method: Method, request: Any, host: str = "") -> Any:
         """Make a call that must be linearizable: it cannot return a revision older than one that was seen before."""
-        history, newest = self._history, self._history.newest
+        history = self._history
+        newest = self._history.newest
         response = await self.channel(host).call(method, request)
         revision = response.header.revision
         require(revision >= newest, f"{method.name} returned revision {revision} after {newest} was seen")
@@ -117,13 +121,15 @@ class Clients:
         return response
 
     async def register(self) -> None:
-        key, began = self._random.choice(("reg/a", "reg/b")), self._world.now
+        key = self._random.choice(("reg/a", "reg/b"))
+        began = self._world.now
         calls = self._history.registers[key]
         if self._random.random() < 0.5:
             found = (await self.read(key.encode())).kvs
             calls.append(Call(key, None, found[0].value.decode() if found else None, began, self._world.now))
             return
-        value, ended = self._value(), FOREVER
+        value = self._value()
+        ended = FOREVER
         try:
             await self._write([pb.PutRequest(key=key.encode(), value=value)])
             ended = self._world.now
@@ -146,7 +152,8 @@ class Clients:
                 await self._revoke(lease_id)
 
     async def _grant(self, ttl: int) -> int:
-        lease_id, began = next(self._world.numbers), self._world.now
+        lease_id = next(self._world.numbers)
+        began = self._world.now
         await self.call(methods.LEASE_GRANT, pb.LeaseGrantRequest(ID=lease_id, TTL=ttl))
         self._history.leases[lease_id] = Lease(ttl, began)
         return lease_id
@@ -163,7 +170,8 @@ class Clients:
             lease = self._history.leases[lease_id]
             for _ in range(times):
                 await asyncio.sleep(interval * self._random.uniform(0.5, 1))
-                began, request = self._world.now, pb.LeaseKeepAliveRequest(ID=lease_id)
+                began = self._world.now
+                request = pb.LeaseKeepAliveRequest(ID=lease_id)
                 with contextlib.suppress(Refused):
                     if not (await self.channel().call(methods.LEASE_KEEP_ALIVE, request, 0.5)).TTL:
                         if self.calm and began < lease.revoked == FOREVER:

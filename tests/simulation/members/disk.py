@@ -79,7 +79,8 @@ class _Database:
     sync = False
 
     def __init__(self, files: _Files, directory: Path) -> None:
-        self.directory, self._files = directory, files
+        self.directory = directory
+        self._files = files
 
     def after_commit(self, copy: Callable[[str], None]) -> None:
         with self._files.locked():
@@ -93,7 +94,8 @@ class Worker(WorkerThread):
     """Runs each job atomically some time after it was submitted, and reports the result after a further delay."""
 
     def __init__(self, disk: Disk, loop: Any, name: str) -> None:
-        self._disk, self._name = disk, name
+        self._disk = disk
+        self._name = name
         self._process: Loop = loop
         self._loop = loop
         self._queue: deque[tuple[Callable[[], Any], Done]] = deque()
@@ -114,7 +116,9 @@ class Worker(WorkerThread):
 
     def _run_next(self) -> None:
         work, done = self._queue.popleft()
-        result, failure, work_on_loop = None, None, self._process.work
+        result = None
+        failure = None
+        work_on_loop = self._process.work
         try:
             result = work()
         except Exception as error:

@@ -20,7 +20,8 @@ async def partition(run: Simulation, victim: Machine, seconds: float) -> None:
     """Cut the victim off from all or one of the other members, in one or both directions. Clients still reach it."""
     others = [each.host for each in run.machines if each is not victim]
     others = run.random.choice((others, others, others[:1]))
-    sending, receiving = [(victim.host, host) for host in others], [(host, victim.host) for host in others]
+    sending = [(victim.host, host) for host in others]
+    receiving = [(host, victim.host) for host in others]
     cuts = run.random.choice((sending, receiving, sending + receiving, sending + receiving))
     run.network.cuts += cuts
     await asyncio.sleep(seconds)

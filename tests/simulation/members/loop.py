@@ -94,7 +94,8 @@ class Loop:
     """
 
     def __init__(self, world: World, name: str) -> None:
-        self.world, self.name = world, name
+        self.world = world
+        self.name = name
         self.ready: deque[Handle] = deque()
         self.busy = self.dead = False
         self.work = 0
@@ -104,7 +105,8 @@ class Loop:
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
     def turn(self) -> None:
-        world, ready = self.world, self.ready
+        world = self.world
+        ready = self.ready
         if self.dead:
             return
         self.busy = True

@@ -53,7 +53,9 @@ async def _restart_retired(run: Simulation, victim: Machine) -> None:
     victim.lose_disk()
     victim.may_vote = False
     victim.config.initial_cluster = ",".join(f"{each.host}={peer_url(each.host)}" for each in (*run.members(), victim))
-    victim.config.initial_cluster_state, victim.config.join, victim.config.require_auth = "new", [], True
+    victim.config.initial_cluster_state = "new"
+    victim.config.join = []
+    victim.config.require_auth = True
     victim.start()
     require(not await _wait_for(lambda: victim.ready), f"expected the removed {victim.host} to wait, but it is ready")
     victim.kill()
@@ -75,7 +77,8 @@ async def add_member(run: Simulation, victim: Machine, seconds: float) -> None:
             await asyncio.sleep(0.05)
         promotion = pb.MemberPromoteRequest(ID=new.member.identity.member_id)
         await _insist(run, methods.MEMBER_PROMOTE, promotion, statuses.MEMBER_NOT_LEARNER)
-        new.learner, new.may_vote = False, True
+        new.learner = False
+        new.may_vote = True
         await move_leader(run, new, seconds)
         restart.cancel()
         victim.start()

@@ -60,7 +60,8 @@ class NetworkLoop(Loop):
             transport.abort()
 
     async def accept(self, sock: socket.socket) -> Any:
-        address, listeners = (self.name, int(Path(sock.getsockname()).name)), self.network.listeners
+        address = (self.name, int(Path(sock.getsockname()).name))
+        listeners = self.network.listeners
         if address not in listeners:
             listeners[address] = asyncio.Queue()
             self.resources.callback(sock.close)
@@ -81,8 +82,10 @@ class NetworkLoop(Loop):
         listener = network.listeners.get((host, port))
         if listener is None:
             raise ConnectionRefusedError(f"{host}:{port} refused the connection")
-        near, far = Transport(self), Transport(network.loops[host])
-        near.peer, far.peer = far, near
+        near = Transport(self)
+        far = Transport(network.loops[host])
+        near.peer = far
+        far.peer = near
         listener.put_nowait(far)
         return near, near.attach(protocol_factory())
 
@@ -95,7 +98,8 @@ class Transport(asyncio.Transport):
 
     def __init__(self, loop: NetworkLoop) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
-        self.loop, self._network = loop, loop.network
+        self.loop = loop
+        self._network = loop.network
         self._input: deque[tuple[float, bytes | ConnectionError]] = deque()  # with arrival times; b"" ends the stream
         self._unread = 0
         self._high_water = KERNEL_BYTES
@@ -104,7 +108,8 @@ class Transport(asyncio.Transport):
         self._network.transports[self] = None
 
     def attach(self, protocol: asyncio.Protocol) -> asyncio.Protocol:
-        self._protocol, self._reading = protocol, True
+        self._protocol = protocol
+        self._reading = True
         protocol.connection_made(self)
         self._schedule_read()
         return protocol
@@ -160,7 +165,8 @@ class Transport(asyncio.Transport):
         if not self._network.passes(self.peer.loop.name, self.loop.name):
             self._schedule_read(_RETRANSMIT_SECONDS)
             return
-        data, now = b"", self.loop.world.now
+        data = b""
+        now = self.loop.world.now
         while self._input and len(data) < KERNEL_BYTES:
             arrival, item = self._input[0]
             if arrival > now or isinstance(item, ConnectionError) or not item:

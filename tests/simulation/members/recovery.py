@@ -27,7 +27,8 @@ class _Declined(Exception):
 async def lose_quorum_and_recover(run: Simulation) -> None:
     """Start from a cluster that has converged. Return when the new one serves what the survivor had."""
     await asyncio.sleep(0.3)  # every disk has the data so far
-    before, written_before = events_of((await run.clients.read(b"")).kvs), len(run.history.written)
+    before = events_of((await run.clients.read(b"")).kvs)
+    written_before = len(run.history.written)
     await _cut_power_during_writes(run)
     machines = run.members()
     survivors = run.random.sample(machines, run.random.randint(1, max(1, len(machines) // 2)))
@@ -71,10 +72,12 @@ def _recover(run: Simulation, survivor: Machine, founders: list[Machine]) -> Non
     recover(survivor.config, lambda _: None)
     run.history.forget_cluster()
     for machine in run.members():
-        machine.dead, machine.ready = machine not in founders, False
+        machine.dead = machine not in founders
+        machine.ready = False
     for machine in founders:
         if machine is not survivor:
             machine.lose_disk()
         machine.config.initial_cluster = ",".join(f"{each.host}={peer_url(each.host)}" for each in founders)
-        machine.config.initial_cluster_state, machine.config.join = "new", []
+        machine.config.initial_cluster_state = "new"
+        machine.config.join = []
         machine.start()

@@ -21,7 +21,8 @@ _MAX_FAILURES: Final = 10
 
 def run_one(seed: int, *, defect: str = "", fault: str = "", verbose: bool = False) -> tuple[Counter[str], str]:
     """Return the statistics of a schedule, and the report of its failure if it failed."""
-    simulation, report = Simulation(seed, fault=fault, verbose=verbose), ""
+    simulation = Simulation(seed, fault=fault, verbose=verbose)
+    report = ""
     gc.disable()  # finalizers would run at nondeterministic times
     try:
         with DEFECTS[defect].installed() if defect else contextlib.nullcontext():
@@ -52,7 +53,9 @@ def main() -> int:
     parser.add_argument("--fault", choices=faults, help="add this fault to every schedule")
     parser.add_argument("--verbose", action="store_true", help="print all events and server logs of a failure")
     options = parser.parse_args()
-    began, totals, failures = time.monotonic(), Counter[str](), 0
+    began = time.monotonic()
+    totals = Counter[str]()
+    failures = 0
     with contextlib.ExitStack() as stack:
         each = (
             stack.enter_context(multiprocessing.get_context("spawn").Pool(options.jobs)).imap

@@ -36,7 +36,8 @@ class Changes:
             member.handle()
 
     def _one(self) -> ConfChange:
-        conf, draw = self._simulation.rules.conf, self._simulation.draw
+        conf = self._simulation.rules.conf
+        draw = self._simulation.draw
         ways: list[Callable[[], ConfChange]] = [lambda: ConfChange(ChangeKind.REMOVE, self._pick(conf.voters))]
         ways.append(lambda: ConfChange(ChangeKind.ADD_LEARNER, self._pick(conf.voters)))
         if len(conf.voters) + len(conf.learners) < MAX_MEMBERS and self._next <= _MAX_IDS:

@@ -51,7 +51,8 @@ class Disk(MemoryStorage):
         state = batch.hard_state or self._held
         if batch.snapshot is not None:
             self.install(batch.snapshot)
-            self.applied, self.conf = batch.snapshot.index, batch.snapshot.conf
+            self.applied = batch.snapshot.index
+            self.conf = batch.snapshot.conf
         if batch.entries:
             self.append(batch.entries)
         if state is not None:
@@ -67,7 +68,8 @@ class Disk(MemoryStorage):
     def flush(self, applied: int, conf: ConfState) -> None:
         """Record a flush of the state machine up to `applied`."""
         if applied > self.applied:
-            self.applied, self.conf = applied, conf
+            self.applied = applied
+            self.conf = conf
 
     def keep(self, handed_out: int, entries: int) -> None:
         """Create a snapshot and compact the log up to `handed_out`, but keep this many `entries` before it."""

@@ -85,7 +85,8 @@ class Ending:
         return max(leaders, key=lambda member: member.core.term) if leaders else None
 
     def _settled(self) -> bool:
-        simulation, leader = self._simulation, self._leader()
+        simulation = self._simulation
+        leader = self._leader()
         if leader is None or simulation.events.now < self._began + 2 * LATEST:
             return False
         if simulation.clients.reads == self._reads or not self._written():

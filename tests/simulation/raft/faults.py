@@ -109,7 +109,8 @@ class Faults:
             self._simulation.network.cut = set()
 
     def _transfer(self) -> None:
-        member, target = self._leader() or self._any_member(), self._any_member()
+        member = self._leader() or self._any_member()
+        target = self._any_member()
         if member is not None and member.node is not None and target is not None:
             member.node.transfer_leadership(target.id)
             member.handle()

@@ -224,7 +224,8 @@ def _(stack: contextlib.ExitStack) -> None:
     def begin_round(core: Core) -> None:
         if not core.committed_in_term:
             return
-        requests, core.reads.queued = core.reads.queued, []
+        requests = core.reads.queued
+        core.reads.queued = []
         for request in requests:
             reading._answer(core, request, core.log.committed)
 

@@ -85,9 +85,12 @@ class Member:
         self.ticks = 0
         self.node = node = RaftNode(settings, disk)
         self.core = node._core
-        self.applied, self.conf = disk.applied, disk.conf
+        self.applied = disk.applied
+        self.conf = disk.conf
         self.inside = node.id in self.core.tracker.progress
-        self.commit, self.term, self.leading = disk.applied, self.core.term, 0
+        self.commit = disk.applied
+        self.term = self.core.term
+        self.leading = 0
         self._rules.started(self)
         self._rules.observe(self)
         self._events.after(TICK * self._chance(), self._tick, self.life)
@@ -114,7 +117,8 @@ class Member:
         if life != self.life or not self.paused:
             return
         self.paused = False
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for do, argument in waiting:
             do(argument)
 
@@ -219,7 +223,8 @@ class Member:
         ready = self._current_ready
         self.disk.write(ready)
         if ready.snapshot is not None:
-            self.applied, self.conf = ready.snapshot.index, ready.snapshot.conf
+            self.applied = ready.snapshot.index
+            self.conf = ready.snapshot.conf
             self.inside = True  # a member installs only snapshots that contain it
         self._finish(ready)
         self.pump()
@@ -234,7 +239,8 @@ class Member:
         self._rules.observe(self)
 
     def _apply(self, entries: list[Entry]) -> None:
-        node, rules = self.node, self._rules
+        node = self.node
+        rules = self._rules
         assert node is not None
         for entry in entries:
             rules.applied(self, entry)

@@ -155,7 +155,8 @@ def _(stack: contextlib.ExitStack) -> None:
     plain = election.on_vote_request
 
     def on_vote_request(core: Core, message: Message) -> None:
-        core.vote, core.leader = 0, 0
+        core.vote = 0
+        core.leader = 0
         plain(core, message)
 
     handle(stack, Kind.VOTE, on_vote_request)

@@ -41,7 +41,9 @@ class Network:
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send messages."""
-        shape, chance, after = self._shape, self._chance, self._events.after
+        shape = self._shape
+        chance = self._chance
+        after = self._events.after
         for message in messages:
             if self.calm:
                 after(shape.latency, self._arrive, message)

@@ -59,7 +59,8 @@ class Rules:
     def begin(self, terms: list[int], conf: ConfState, index: int) -> None:
         """Start with committed entries of these terms, and with the membership `conf` at `index`."""
         self.terms = terms
-        self._confs, self._conf_indexes = [conf], [index]
+        self._confs = [conf]
+        self._conf_indexes = [index]
 
     def started(self, member: Member) -> None:
         """Check the log on the disk of a member that starts.
@@ -68,7 +69,8 @@ class Rules:
             Violation: If it does not match the other logs.
         """
         disk = member.disk
-        first, last = disk.first_index(), disk.last_index()
+        first = disk.first_index()
+        last = disk.last_index()
         if first <= last:
             self._check_entries(member, disk.term(first - 1), disk.entries(first, last + 1, 1 << 60))
 
@@ -95,7 +97,8 @@ class Rules:
 
     def _elected(self, member: Member) -> None:
         core = member.core
-        term, who = core.term, (member.id, member.life)
+        term = core.term
+        who = (member.id, member.life)
         if self.leaders.setdefault(term, who) != who:
             raise Violation(f"term {term} has two leaders: {self.leaders[term]} and {who}")
         member.leading = term
@@ -107,7 +110,8 @@ class Rules:
             raise Violation(f"{member} leads term {term} without entry {last} of term {self.terms[last]}")
 
     def _committed(self, member: Member) -> None:
-        log, before = member.core.log, member.commit
+        log = member.core.log
+        before = member.commit
         commit = log.committed
         if commit < before:
             raise Violation(f"{member} went back from commit {before} to {commit}")
@@ -122,7 +126,8 @@ class Rules:
 
     def _check_commit(self, member: Member, index: int) -> None:
         """Check that the first member to commit an entry is the leader, and that a quorum has the entry on disk."""
-        term, members = self.terms[index], self._simulation.members
+        term = self.terms[index]
+        members = self._simulation.members
         if member.leading != term:
             raise Violation(f"{member} commits {index} of term {term} first, but leads term {member.leading}")
         voters = member.core.tracker.config.voters
@@ -141,7 +146,9 @@ class Rules:
         Raises:
             Violation: If it does.
         """
-        core, heard, now = member.core, member.heard, member.ticks
+        core = member.core
+        heard = member.heard
+        now = member.ticks
         if not core.settings.check_quorum:
             return
         heard[member.id] = now
@@ -163,7 +170,8 @@ class Rules:
             Violation: If its entries or its snapshot are wrong.
         """
         if ready.entries:
-            mark, behind = ready.snapshot, ready.entries[0].index - 1
+            mark = ready.snapshot
+            behind = ready.entries[0].index - 1
             follows = mark is not None and mark.index == behind
             self._check_entries(
                 member, mark.term if follows and mark is not None else member.disk.term(behind), ready.entries
@@ -188,7 +196,8 @@ class Rules:
 
     def _check_durable(self, member: Member, message: Message) -> None:
         """Check that votes and acknowledgements are on disk, and that there is only one vote per term."""
-        disk, term = member.disk, message.term
+        disk = member.disk
+        term = message.term
         if disk.hard_state.term < term:
             raise Violation(f"{member} sends term {term}, but its disk has term {disk.hard_state.term}: {message}")
         if message.kind is Kind.APP_RESP:
@@ -203,7 +212,9 @@ class Rules:
 
     def _check_acknowledgement(self, member: Member, message: Message) -> None:
         """Check that the entry is on disk, and is the leader's. Committed ones are acknowledged without comparison."""
-        index, log, leader = message.index, member.core.log, self._simulation.members.get(message.to)
+        index = message.index
+        log = member.core.log
+        leader = self._simulation.members.get(message.to)
         if index > member.disk.last_index():
             raise Violation(f"{member} acknowledges {index}, but its disk ends at {member.disk.last_index()}")
         if leader is None or leader.leading != message.term:
@@ -215,7 +226,8 @@ class Rules:
 
     def _check_entries(self, member: Member, before: int, entries: list[Entry]) -> None:
         """Check that `entries`, which follow an entry of term `before`, are the same in every log."""
-        known, index = self._entries, entries[0].index
+        known = self._entries
+        index = entries[0].index
         for entry in entries:
             if entry.index != index or entry.term < before:
                 raise Violation(f"log mismatch: {member} has {entry}; expected index {index} and term >= {before}")

@@ -79,7 +79,8 @@ class Simulation:
             self._add(change.id).disk.write(batch)
         for member in self.members.values():
             member.start()
-        shape, clients = self.shape, self.clients
+        shape = self.shape
+        clients = self.clients
         self._often(shape.write_every, clients.write)
         self._often(shape.read_every, clients.read)
         self._often(shape.change_every, self._changes.change)
@@ -136,7 +137,8 @@ class Simulation:
                 new.gone = False
                 self.events.after(5 * self.shape.spread * self.chance(), new.start)
         if member.id in known:
-            member.inside, member.removed = True, False
+            member.inside = True
+            member.removed = False
         elif member.inside and not member.removed:
             member.removed = True
             self.events.after(5 * self.shape.election_tick * TICK * self.chance(), self._retire, member)

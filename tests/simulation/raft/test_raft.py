@@ -36,7 +36,8 @@ def test_a_candidate_learns_of_a_higher_term_from_its_voters() -> None:
 
 
 def test_a_seed_is_one_schedule() -> None:
-    first, second = Simulation(7), Simulation(7)
+    first = Simulation(7)
+    second = Simulation(7)
     first.run()
     second.run()
     assert first.events.trace == second.events.trace

@@ -19,7 +19,8 @@ class Crowd(LockScenario):
         super().__init__(FirstChoices(), Shape(programs=(0,) * 10, hold=1.0))
         self.sent: Counter[int] = Counter()
         self.woken: Counter[int] = Counter()  # watchers by the revision that woke them
-        world, plain = self.world, self.world.net.send
+        world = self.world
+        plain = self.world.net.send
         for number in range(waiters + 1):
             client = world.clients[number % 10]
             client.start(self.contend(client))

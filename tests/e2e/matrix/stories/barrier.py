@@ -49,7 +49,8 @@ class Barrier(Story):
 
     def holder_killed(self, cast: Cast) -> None:
         """If a waiting party is killed, the other is notified and resets the barrier."""
-        first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
+        first = self._waits(cast, "trio")
+        second = self._waits(cast, "trio", 2)
         first.kill()
         self._check_notified(cast, second)
 
@@ -65,7 +66,8 @@ class Barrier(Story):
         self._meet(cast, first)
 
     def cancelled(self, cast: Cast) -> None:
-        first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
+        first = self._waits(cast, "trio")
+        second = self._waits(cast, "trio", 2)
         second.signal(signal.SIGINT)
         assert second.end() != 0, second.text
         self._check_notified(cast, first)

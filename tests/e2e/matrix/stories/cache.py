@@ -43,7 +43,8 @@ class Cache(Story):
 
     def holder_killed(self, cast: Cast) -> None:
         """A cache has no holder, so one reader is killed and the other continues."""
-        first, second = self._opens(cast), self._opens(cast)
+        first = self._opens(cast)
+        second = self._opens(cast)
         first.kill()
         self._sees(cast, second, "a", "b")
         self._ends(second)
@@ -57,7 +58,8 @@ class Cache(Story):
 
     def cancelled(self, cast: Cast) -> None:
         """A reader is interrupted while waiting for a revision that never arrives."""
-        first, second = self._opens(cast), self._opens(cast)
+        first = self._opens(cast)
+        second = self._opens(cast)
         first.tell(str(10**12))
         first.signal(signal.SIGINT)
         assert first.end() != 0, first.text

@@ -42,7 +42,8 @@ class Config(Story):
     def _two_count_one_looks(self, cast: Cast) -> tuple[Actor, Actor, Actor]:
         looks = cast.starts("look")
         looks.wait_for("shows None;")
-        first, second = cast.starts("count"), cast.starts("count")
+        first = cast.starts("count")
+        second = cast.starts("count")
         first.wait_for("counted 1")
         second.wait_for("counted 1")
         looks.wait_for("shows 2;")

@@ -32,7 +32,8 @@ class Event(Story):
 
     def holder_killed(self, cast: Cast) -> None:
         """An event has no holder, so a waiter is killed instead."""
-        first, second = self._waits(cast), self._waits(cast)
+        first = self._waits(cast)
+        second = self._waits(cast)
         first.kill()
         self._is_let_through(cast, second)
 
@@ -43,7 +44,8 @@ class Event(Story):
         self._is_let_through(cast, waiter)
 
     def cancelled(self, cast: Cast) -> None:
-        first, second = self._waits(cast), self._waits(cast)
+        first = self._waits(cast)
+        second = self._waits(cast)
         first.signal(signal.SIGINT)
         assert first.end() != 0, first.text
         self._is_let_through(cast, second)

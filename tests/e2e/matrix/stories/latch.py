@@ -58,7 +58,8 @@ class Latch(Story):
         self._passes(cast, waiter)
 
     def cancelled(self, cast: Cast) -> None:
-        first, second = self._waits(cast), self._waits(cast)
+        first = self._waits(cast)
+        second = self._waits(cast)
         first.signal(signal.SIGINT)
         assert first.end() != 0, first.text
         self._counts(cast, 1).tell("go")

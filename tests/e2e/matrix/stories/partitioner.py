@@ -51,7 +51,8 @@ class Partitioner(Story):
 
     def holder_killed(self, cast: Cast) -> None:
         """One member is killed, and the other takes over all shards when its lease expires."""
-        first, second = self._joins(cast), self._joins(cast)
+        first = self._joins(cast)
+        second = self._joins(cast)
         self._until_parts(cast, 2, 2)
         first.kill()
         self._until_parts(cast, 4)
@@ -74,7 +75,8 @@ class Partitioner(Story):
 
     def cancelled(self, cast: Cast) -> None:
         """One member is interrupted, and the other takes over all shards immediately."""
-        first, second = self._joins(cast), self._joins(cast)
+        first = self._joins(cast)
+        second = self._joins(cast)
         self._until_parts(cast, 2, 2)
         first.signal(signal.SIGINT)
         assert first.end() != 0, first.text

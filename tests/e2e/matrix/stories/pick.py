@@ -36,7 +36,8 @@ class Pick(Story):
 
     def _two_serve_one_calls(self, cast: Cast) -> tuple[Actor, Actor, Actor]:
         calls = cast.starts("call")
-        first, second = cast.starts("serve"), cast.starts("serve")
+        first = cast.starts("serve")
+        second = cast.starts("serve")
         for serves in (first, second):
             serves.wait_for("serves")
         until(lambda: self._picked(calls) == {first.pid, second.pid}, "both are called")
@@ -69,7 +70,8 @@ class Pick(Story):
         self._only(first, calls)
 
     def cancelled(self, cast: Cast) -> None:
-        waits, waits_longer = cast.starts("call"), cast.starts("call")
+        waits = cast.starts("call")
+        waits_longer = cast.starts("call")
         for calls in (waits, waits_longer):
             calls.tell("go")
             calls.wait_for("asks 1;")

@@ -58,7 +58,8 @@ class Stm(Story):
 
     def holder_killed(self, cast: Cast) -> None:
         """A process killed during a transaction writes nothing and blocks no other process."""
-        hanging, other = self._hangs(cast), cast.starts("add")
+        hanging = self._hangs(cast)
+        other = cast.starts("add")
         self._adds(other, 1)
         hanging.kill()
         self._adds(other, 2)
@@ -73,7 +74,8 @@ class Stm(Story):
 
     def cancelled(self, cast: Cast) -> None:
         """A process is interrupted in the middle of a transaction."""
-        hanging, other = self._hangs(cast), cast.starts("add")
+        hanging = self._hangs(cast)
+        other = cast.starts("add")
         hanging.signal(signal.SIGINT)
         assert hanging.end() != 0, hanging.text
         self._adds(other, 1)

@@ -71,7 +71,8 @@ def test_a_backlog_slow_jobs_retries_and_waiting_need_only_the_first_read(worker
     worker.take().nack(delay=20)
     assert worker.run(2, seconds=5) + worker.run(68) == [*range(1, 70), 0]
     worker.client.while_waiting.append(lambda: worker.other.put("new"))
-    assert (worker.run(), worker.reads) == (["new"], 1)
+    assert worker.run() == ["new"]
+    assert worker.reads == 1
 
 
 def test_take_keeps_no_watch(worker: Worker) -> None:
@@ -106,7 +107,8 @@ def test_a_full_worker_stops_watching_until_it_misses_little(
     worker.client.while_waiting.append(flood)
     worker.run(seconds=2)
     assert not worker.client.hub.watchers
-    assert (worker.run(), bool(worker.client.hub.watchers)) == ([0], resumes)
+    assert worker.run() == [0]
+    assert bool(worker.client.hub.watchers) == resumes
     assert worker.run(40) == list(range(1, 41))
     assert worker.client.hub.watchers
 
@@ -116,7 +118,8 @@ def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: 
     worker.other.put("first")
     worker.run()
     worker.other.put_many(range(30))
-    assert (worker.run(3), worker.reads) == ([0, 1, 2], 2)
+    assert worker.run(3) == [0, 1, 2]
+    assert worker.reads == 2
 
 
 @pytest.mark.parametrize("settles", [True, False])
@@ -212,15 +215,19 @@ def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sand
         sandbox.clock.advance(0.75)
 
     add_stuck_waiter(sandbox)
-    start, other = sandbox.clock.now(), worker.other
+    start = sandbox.clock.now()
+    other = worker.other
     worker.client.while_waiting += [lambda: other.put("brief"), next_check, other.purge] * 2
     worker.client.while_waiting += [lambda: other.put("stays"), next_check, lambda: other.put("urgent", priority=0)]
     assert worker.run(2) == ["urgent", "stays"]
-    assert (sandbox.clock.now() - start, sandbox.server.keys(LINE), worker.reads) == (1.5 + 1.5, [], 1)
+    assert sandbox.clock.now() - start == 1.5 + 1.5
+    assert sandbox.server.keys(LINE) == []
+    assert worker.reads == 1
 
 
 def test_a_worker_reads_again_if_a_restored_store_lacks_the_revision_of_its_page(worker: Worker) -> None:
     worker.other.put_many(range(70))
     worker.run()
     worker.client.failures.append(RequestRefused(FUTURE_REVISION.text))
-    assert (worker.run(), worker.reads) == ([1], 2)
+    assert worker.run() == [1]
+    assert worker.reads == 2

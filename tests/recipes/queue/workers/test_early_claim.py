@@ -174,7 +174,9 @@ def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement
     assert scene.mail.depth().total == 2
 
     with scene.mail.take() as job:
-        assert (job.item, job.attempts, job._claim.entry.interruptions) == (1, 1, 0)
+        assert job.item == 1
+        assert job.attempts == 1
+        assert job._claim.entry.interruptions == 0
 
 
 def test_giving_back_is_retried(scene: Scene) -> None:
@@ -200,7 +202,8 @@ def test_a_slow_acknowledgement_leaves_the_early_job_to_others(scene: Scene, mon
     scene.wait_until_taken(1)
     assert scene.client.get(returned_key) == returned
     with scene.mail.take() as job:
-        assert (job.item, job.attempts) == (1, 1)
+        assert job.item == 1
+        assert job.attempts == 1
 
     scene.network.open()
     scene.mail.join(PATIENCE)

@@ -12,7 +12,10 @@ from coord.server.raft.messages import Kind, Message
 from coord.server.raft.node import RaftNode
 from coord.server.raft.settings import Settings
 
-FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER
+FOLLOWER = Role.FOLLOWER
+PRE_CANDIDATE = Role.PRE_CANDIDATE
+CANDIDATE = Role.CANDIDATE
+LEADER = Role.LEADER
 E = 10
 """Ticks per election timeout."""
 

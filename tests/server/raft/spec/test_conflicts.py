@@ -73,7 +73,9 @@ def test_a_delayed_append_reaches_a_follower_that_compacted():
     follower.start(applied=0)
     follower.core.log.committed = follower.core.log.applied = 0  # as if the entries had not been committed
     (answer,) = follower.hear(Kind.APP, 1, 1, index=1, log_term=1, entries=entries(2, 1))
-    assert (answer.reject, answer.index, answer.log_term) == (True, 1, 0)
+    assert answer.reject is True
+    assert answer.index == 1
+    assert answer.log_term == 0
     leader = Member(1, log=[1, 1, 1], term=0 + 1).lead()
     leader.peer(2).next = 2
     (probe,) = of(Kind.APP, leader.hear(Kind.APP_RESP, 2, reject=True, index=1, hint=0, log_term=0))
@@ -107,10 +109,15 @@ def test_responses_update_the_progress(index, reject, match, next_index, sent, c
     member.propose()
     member.propose()
     for id in (2, 3):  # noqa: A001 - named like the field of `Settings`
-        member.peer(id).next, member.peer(id).paused = 3, False
+        member.peer(id).next = 3
+        member.peer(id).paused = False
     out = of(Kind.APP, member.hear(Kind.APP_RESP, 2, reject=reject, index=index, hint=index))
     peer = member.peer(2)
-    assert (peer.match, peer.next, len(out), member.commit, peer.state) == (match, next_index, sent, committed, flow)
+    assert peer.match == match
+    assert peer.next == next_index
+    assert len(out) == sent
+    assert member.commit == committed
+    assert peer.state == flow
 
 
 def test_an_outdated_response_ends_no_probe():
@@ -124,7 +131,8 @@ def test_an_outdated_response_ends_no_probe():
 
 
 def test_logs_converge_after_reordered_appends():
-    leader, follower = Member(1, (1, 2)).lead(), Member(2, (1, 2))
+    leader = Member(1, (1, 2)).lead()
+    follower = Member(2, (1, 2))
     follower.follow(1, 1)
     leader.ack(2, 0)
     sent = [message for _ in range(3) for message in of(Kind.APP, leader.propose())]
@@ -134,7 +142,8 @@ def test_logs_converge_after_reordered_appends():
         leader.node.step(answer)
     group = Group(leader, follower)
     group.settle()
-    assert (follower.log(), leader.commit) == (leader.log(), 4)
+    assert follower.log() == leader.log()
+    assert leader.commit == 4
 
 
 def test_a_heartbeat_response_triggers_missing_entries():
@@ -188,7 +197,8 @@ def test_lost_responses_delay_a_commit():
     group.lost = lambda m: m.kind is Kind.APP_RESP
     group.propose(1)
     group.heal()
-    assert ([member.commit for member in group], group[2].terms) == ([1, 1], [1, 1])
+    assert [member.commit for member in group] == [1, 1]
+    assert group[2].terms == [1, 1]
     group.seen.clear()
     group.tick(1)
     said = [(m.kind, m.commit) for m in group.seen]
@@ -210,7 +220,9 @@ def test_the_leader_counts_its_own_log_late():
     writing = member.take()
     member.tell(Kind.HEARTBEAT, 2, 2)
     member.finish(writing)
-    assert (member.role, member.commit, member.peer(1).match) == (FOLLOWER, 1, 0)
+    assert member.role == FOLLOWER
+    assert member.commit == 1
+    assert member.peer(1).match == 0
 
 
 def test_overwritten_entries_are_not_counted():
@@ -223,7 +235,9 @@ def test_overwritten_entries_are_not_counted():
     assert member.core.log.stable_index == 0
     member.work()
     member.hear(Kind.VOTE_RESP, 3)
-    assert (member.role, member.terms, member.peer(1).match) == (LEADER, [2, 2, 3], 3)
+    assert member.role == LEADER
+    assert member.terms == [2, 2, 3]
+    assert member.peer(1).match == 3
 
 
 def test_followers_can_commit_without_the_leaders_disk():

@@ -46,20 +46,25 @@ def in_role(role: object, **settings: Any) -> Member:
 
 def test_a_new_member_is_a_follower_without_leader():
     member = Member()
-    assert (member.role, member.term, member.node.leader, member.node.has_ready()) == (FOLLOWER, 0, 0, False)
+    assert member.role == FOLLOWER
+    assert member.term == 0
+    assert member.node.leader == 0
+    assert member.node.has_ready() is False
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE, LEADER])
 def test_a_message_of_a_later_term_makes_a_follower(role):
     member = in_role(role)
     member.hear(Kind.APP, 2, 2)
-    assert (member.role, member.term) == (FOLLOWER, 2)
+    assert member.role == FOLLOWER
+    assert member.term == 2
 
 
 def test_a_message_of_an_earlier_term_is_ignored():
     member = Member().follow(2, 2)
     assert member.hear(Kind.APP, 3, 1, entries=entries(1, 1)) == []
-    assert (member.node.leader, member.terms) == (2, [])
+    assert member.node.leader == 2
+    assert member.terms == []
 
 
 def test_a_leader_sends_heartbeats():
@@ -73,7 +78,9 @@ def test_a_member_without_a_leader_campaigns(role):
     member = in_role(role, log=[1], randrange=lambda n: n - 1)
     before = member.term
     votes = of(Kind.VOTE, member.tick(2 * E - 1))
-    assert (member.role, member.term, member.core.vote) == (CANDIDATE, before + 1, 1)
+    assert member.role == CANDIDATE
+    assert member.term == before + 1
+    assert member.core.vote == 1
     assert [(m.to, m.term, m.index, m.log_term) for m in votes] == [(2, before + 1, 1, 1), (3, before + 1, 1, 1)]
 
 
@@ -98,7 +105,8 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
     member.work()
     for voter in range(2, 2 + granted + rejected):
         member.hear(Kind.VOTE_RESP, voter, reject=voter >= 2 + granted)
-    assert (member.role, member.term) == (role, 1)
+    assert member.role == role
+    assert member.term == 1
 
 
 @pytest.mark.parametrize(
@@ -107,7 +115,10 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
 def test_one_vote_per_term(voted, asks, granted):
     member = Member(term=1, vote=voted)
     (answer,) = member.hear(Kind.VOTE, asks, 1)
-    assert (answer.kind, answer.to, answer.term, answer.reject) == (Kind.VOTE_RESP, asks, 1, not granted)
+    assert answer.kind == Kind.VOTE_RESP
+    assert answer.to == asks
+    assert answer.term == 1
+    assert answer.reject == (not granted)
     assert member.core.vote == (asks if granted else voted)
 
 
@@ -115,12 +126,15 @@ def test_one_vote_per_term(voted, asks, granted):
 def test_a_candidate_follows_the_winner(later):
     member = in_role(CANDIDATE)
     member.hear(Kind.APP, 2, 1 + later)
-    assert (member.role, member.term, member.node.leader) == (FOLLOWER, 1 + later, 2)
+    assert member.role == FOLLOWER
+    assert member.term == 1 + later
+    assert member.node.leader == 2
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
 def test_election_timeouts_are_random(role):
-    member, seen = Member(randrange=random.Random(1).randrange), set()
+    member = Member(randrange=random.Random(1).randrange)
+    seen = set()
     for term in range(1, 500):
         if role is FOLLOWER:
             member.follow(2, term)
@@ -198,7 +212,8 @@ def test_an_election_needs_responses_from_a_majority(size, silent, wins, pre_vot
         group.isolate(member)
     group.campaign(1)
     expected = LEADER if wins else PRE_CANDIDATE if pre_vote else CANDIDATE
-    assert (group[1].role, group[1].term) == (expected, 0 if pre_vote and not wins else 1)
+    assert group[1].role == expected
+    assert group[1].term == (0 if pre_vote and not wins else 1)
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
@@ -222,9 +237,11 @@ def test_newer_uncommitted_entries_are_replaced(pre_vote):
         Member(5, ids, term=2, vote=3, pre_vote=pre_vote),
     )
     group.campaign(1)
-    assert (group[1].role, group[1].term) == (FOLLOWER, 2)
+    assert group[1].role == FOLLOWER
+    assert group[1].term == 2
     group.campaign(1)
-    assert (group[1].role, group[1].term) == (LEADER, 3)
+    assert group[1].role == LEADER
+    assert group[1].term == 3
     assert group.logs() == [[1, 3]] * 5
 
 
@@ -236,11 +253,14 @@ def test_votes_do_not_depend_on_the_role(role, kind, good):
     before = (member.role, member.term, member.core.vote, member.node.leader)
     term = member.term + 1
     answer = member.hear(kind, 3, term, log_term=9 if good else 0, index=9)[0]
-    assert (answer.term, answer.reject) == (term if good or kind is Kind.VOTE else before[1], not good)
+    assert answer.term == (term if good or kind is Kind.VOTE else before[1])
+    assert answer.reject == (not good)
     if kind is Kind.PRE_VOTE:
         assert (member.role, member.term, member.core.vote, member.node.leader) == before
     else:
-        assert (member.role, member.term, member.core.vote) == (FOLLOWER, term, 3 if good else 0)
+        assert member.role == FOLLOWER
+        assert member.term == term
+        assert member.core.vote == (3 if good else 0)
 
 
 def duel(pre_vote):
@@ -249,7 +269,8 @@ def duel(pre_vote):
     group[1].node.campaign()
     group[3].node.campaign()
     group.settle()
-    assert (group[1].role, group[3].role) == (LEADER, CANDIDATE)
+    assert group[1].role == LEADER
+    assert group[3].role == CANDIDATE
     group.heal()
     group.campaign(3)
     return group
@@ -257,13 +278,15 @@ def duel(pre_vote):
 
 def test_a_candidate_with_a_stale_log_deposes_the_leader_but_loses():
     group = duel(pre_vote=False)
-    assert (group.roles(), group.terms()) == ([FOLLOWER] * 3, [2] * 3)
+    assert group.roles() == [FOLLOWER] * 3
+    assert group.terms() == [2] * 3
     assert group.logs() == [[1], [1], []]
 
 
 def test_a_pre_candidate_with_a_stale_log_does_not_depose_the_leader():
     group = duel(pre_vote=True)
-    assert (group.roles(), group.terms()) == ([LEADER, FOLLOWER, FOLLOWER], [1] * 3)
+    assert group.roles() == [LEADER, FOLLOWER, FOLLOWER]
+    assert group.terms() == [1] * 3
 
 
 def test_a_candidate_concedes():
@@ -271,11 +294,14 @@ def test_a_candidate_concedes():
     group.isolate(1)
     group.campaign(1)
     group.campaign(3)
-    assert (group[1].role, group[3].role) == (CANDIDATE, LEADER)
+    assert group[1].role == CANDIDATE
+    assert group[3].role == LEADER
     group.heal()
     group.tick(3)
     group.propose(3)
-    assert (group[1].role, group[1].term, group[1].node.leader) == (FOLLOWER, 1, 3)
+    assert group[1].role == FOLLOWER
+    assert group[1].term == 1
+    assert group[1].node.leader == 3
     assert group.logs() == [[1, 1]] * 3
 
 
@@ -284,7 +310,9 @@ def test_a_sole_member_becomes_leader_immediately(pre_vote):
     member = Member(voters=(1,), pre_vote=pre_vote)
     member.node.campaign()
     member.work()
-    assert (member.role, member.term, member.commit) == (LEADER, 1, 1)
+    assert member.role == LEADER
+    assert member.term == 1
+    assert member.commit == 1
 
 
 def test_delayed_messages_of_former_leaders_are_ignored():
@@ -313,9 +341,11 @@ def test_a_member_with_a_leader_ignores_pre_votes():
     group.campaign(1)
     group.isolate(1)
     group.campaign(3)
-    assert (group[3].role, group[2].role) == (PRE_CANDIDATE, FOLLOWER)
+    assert group[3].role == PRE_CANDIDATE
+    assert group[2].role == FOLLOWER
     group.campaign(2)
-    assert (group[2].role, group[3].role) == (LEADER, FOLLOWER)
+    assert group[2].role == LEADER
+    assert group[3].role == FOLLOWER
 
 
 def test_a_late_own_vote_does_not_count():
@@ -325,7 +355,8 @@ def test_a_late_own_vote_does_not_count():
     member.tell(Kind.HEARTBEAT, 2, 1)
     member.finish(writing)
     member.work()
-    assert (member.role, member.core.tracker.votes) == (FOLLOWER, {})
+    assert member.role == FOLLOWER
+    assert member.core.tracker.votes == {}
 
 
 def test_the_own_pre_vote_is_not_a_vote():
@@ -334,7 +365,8 @@ def test_the_own_pre_vote_is_not_a_vote():
     member.node.campaign()
     writing = member.take()
     member.tell(Kind.PRE_VOTE_RESP, 2, 1)
-    assert (member.role, member.term) == (CANDIDATE, 1)
+    assert member.role == CANDIDATE
+    assert member.term == 1
     member.finish(writing)
     assert member.core.tracker.votes == {}
     member.tell(Kind.VOTE_RESP, 2)
@@ -351,14 +383,16 @@ def test_a_candidate_catches_up_with_the_winner(kind):
     group.propose(1)
     group.campaign(3)
     group.heal()
-    assert (group[3].role, group[3].term) == (CANDIDATE, 1)
+    assert group[3].role == CANDIDATE
+    assert group[3].term == 1
     if kind is Kind.HEARTBEAT:
         group.tick(1)
     else:
         group[1].peer(3).paused = False
         group.propose(1)
     group.tick(1)
-    assert (group[3].role, group[3].terms) == (FOLLOWER, group[1].terms)
+    assert group[3].role == FOLLOWER
+    assert group[3].terms == group[1].terms
 
 
 def test_no_campaign_before_a_change_is_applied():
@@ -372,21 +406,26 @@ def test_no_campaign_before_a_change_is_applied():
     for _ in range(2 * E):
         member.node.tick()
     member.tell(Kind.TIMEOUT_NOW, 2)
-    assert (member.role, member.term) == (FOLLOWER, 1)
+    assert member.role == FOLLOWER
+    assert member.term == 1
     member.finish(held)
     member.work()
     member.tell(Kind.TIMEOUT_NOW, 2)
-    assert (member.role, member.term) == (CANDIDATE, 2)
+    assert member.role == CANDIDATE
+    assert member.term == 2
     member.hear(Kind.HEARTBEAT, 2, 3)
     member.tick(E)
-    assert (member.role, member.term) == (CANDIDATE, 4)
+    assert member.role == CANDIDATE
+    assert member.term == 4
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_leader_does_not_campaign(pre_vote):
     member = Member(pre_vote=pre_vote).lead()
     member.node.campaign()
-    assert (member.role, member.term, member.work()) == (LEADER, 1, [])
+    assert member.role == LEADER
+    assert member.term == 1
+    assert member.work() == []
 
 
 @pytest.mark.parametrize(
@@ -415,7 +454,9 @@ def test_a_learner_does_not_campaign():
 def test_a_learner_votes():
     member = Member(2, voters=(1,), learners=(2,))
     (answer,) = member.hear(Kind.VOTE, 1, 2)
-    assert (answer.reject, member.core.vote, member.storage.hard_state.vote) == (False, 1, 1)
+    assert answer.reject is False
+    assert member.core.vote == 1
+    assert member.storage.hard_state.vote == 1
 
 
 def test_a_learner_votes_before_it_knows_of_its_promotion():
@@ -428,7 +469,8 @@ def test_a_learner_votes_before_it_knows_of_its_promotion():
     group.heal()
     group.isolate(1)
     group.campaign(2)
-    assert (group[2].role, group[3].terms) == (LEADER, group[2].terms)
+    assert group[2].role == LEADER
+    assert group[3].terms == group[2].terms
     assert 3 in group[3].core.tracker.config.voters
 
 
@@ -444,9 +486,18 @@ def test_impossible_changes_of_role_are_refused(role, become):
 def test_state_after_each_change_of_role():
     core = Member(term=3).core
     roles.become_pre_candidate(core)
-    assert (core.term, core.vote, core.leader, core.role) == (3, 0, 0, PRE_CANDIDATE)
+    assert core.term == 3
+    assert core.vote == 0
+    assert core.leader == 0
+    assert core.role == PRE_CANDIDATE
     roles.become_candidate(core)
-    assert (core.term, core.vote, core.leader, core.role) == (4, 1, 0, CANDIDATE)
+    assert core.term == 4
+    assert core.vote == 1
+    assert core.leader == 0
+    assert core.role == CANDIDATE
     roles.become_leader(core)
-    assert (core.term, core.vote, core.leader, core.role) == (4, 1, 1, LEADER)
+    assert core.term == 4
+    assert core.vote == 1
+    assert core.leader == 1
+    assert core.role == LEADER
     assert Counter(entry.term for entry in core.log.unstable.entries) == {4: 1}

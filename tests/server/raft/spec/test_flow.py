@@ -51,7 +51,8 @@ def test_a_heartbeat_response_lets_one_message_through_a_full_window():
         member.propose()
     for _ in range(3):
         (probe,) = of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2))
-        assert (probe.entries, member.peer(2).blocked) == ([], True)
+        assert probe.entries == []
+        assert member.peer(2).blocked is True
         assert of(Kind.APP, member.propose()) == []
 
 
@@ -103,11 +104,15 @@ def test_inflights_count_messages_and_bytes():
     window = Inflights(4, 100)
     for index in range(1, 4):
         window.add(index, 10)
-    assert (len(window), window.size, window.full) == (3, 30, False)
+    assert len(window) == 3
+    assert window.size == 30
+    assert window.full is False
     window.free_to(2)
-    assert (len(window), window.size) == (1, 10)
+    assert len(window) == 1
+    assert window.size == 10
     window.free_to(2)
-    assert (len(window), window.size) == (1, 10)
+    assert len(window) == 1
+    assert window.size == 10
     for index in range(4, 7):
         window.add(index, 10)
     assert window.full, "the limit of four messages is reached"
@@ -115,7 +120,9 @@ def test_inflights_count_messages_and_bytes():
     window.add(7, 90)
     assert (len(window), window.full) == (2, True), "the limit of 100 bytes is reached"
     window.reset()
-    assert (len(window), window.size, window.full) == (0, 0, False)
+    assert len(window) == 0
+    assert window.size == 0
+    assert window.full is False
     unlimited = Inflights(1)
     unlimited.add(1, 1 << 40)
     unlimited.free_to(1)
@@ -132,7 +139,8 @@ def test_a_full_window_and_a_peer_that_needs_compacted_entries():
     assert member.peer(2).blocked
     (probe,) = of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2))
     (snapshot,) = member.hear(Kind.APP_RESP, 2, reject=True, index=probe.index, hint=1, log_term=1)
-    assert (snapshot.kind, snapshot.snapshot) == (Kind.SNAP, member.storage.snapshot())
+    assert snapshot.kind == Kind.SNAP
+    assert snapshot.snapshot == member.storage.snapshot()
     assert len(member.peer(2).inflights) == 0
 
 

@@ -28,13 +28,17 @@ def test_a_rejected_vote_reports_a_committed_change(pre_vote):
     storage = stored(ConfState((1, 2)), (1,))
     storage.append([DEMOTION])
     storage.set_hard_state(HardState(1, 1, 1))
-    other, leader = Member(2, storage=storage, pre_vote=pre_vote), demoted_leader()
+    other = Member(2, storage=storage, pre_vote=pre_vote)
+    leader = demoted_leader()
     other.node.campaign()
     (request,) = other.work()
     (answer,) = leader.hear(request.kind, 2, request.term, index=request.index, log_term=request.log_term)
-    assert (answer.reject, answer.commit, answer.log_term) == (True, 2, 1)
+    assert answer.reject is True
+    assert answer.commit == 2
+    assert answer.log_term == 1
     other.hear(answer.kind, 1, answer.term, reject=True, commit=answer.commit, log_term=answer.log_term)
-    assert (other.role, other.commit) == (FOLLOWER, 2)
+    assert other.role == FOLLOWER
+    assert other.commit == 2
     other.node.campaign()
     other.work()
     assert other.role is LEADER
@@ -77,13 +81,15 @@ def test_a_vote_request_reports_a_commit_index_while_a_snapshot_is_being_install
 def test_a_leader_takes_no_commit_index_from_a_vote_request():
     member = Member(1, (1, 2, 3), (1,)).lead()
     member.hear(Kind.PRE_VOTE, 2, 9, index=1, log_term=1, commit=1, hint=1)
-    assert (member.role, member.commit) == (LEADER, 0)
+    assert member.role == LEADER
+    assert member.commit == 0
 
 
 def test_a_stranger_changes_neither_the_commit_index_nor_the_term_with_a_pre_vote():
     member = Member(1, (1, 2, 3), (1, 1))
     member.hear(Kind.PRE_VOTE, 9, 9, index=1, log_term=1, commit=1, hint=1)
-    assert (member.term, member.commit) == (1, 0)
+    assert member.term == 1
+    assert member.commit == 0
 
 
 def test_a_vote_request_reports_only_what_is_committed():
@@ -91,7 +97,8 @@ def test_a_vote_request_reports_only_what_is_committed():
     member.work()
     member.node.campaign()
     (request,) = member.work()
-    assert (request.commit, request.hint) == (2, 2)
+    assert request.commit == 2
+    assert request.hint == 2
 
 
 def test_the_commit_index_of_a_different_log_is_not_taken_over():

@@ -25,7 +25,8 @@ def test_a_member_with_a_leader_does_not_vote():
     group.isolate(1)
     group.tick(2, E - 1)
     group.campaign(3)
-    assert (group[3].role, group[2].term) == (CANDIDATE, 1)
+    assert group[3].role == CANDIDATE
+    assert group[2].term == 1
     group[2].core.election_timeout = 2 * E
     group.tick(2)
     group.campaign(3)
@@ -44,10 +45,12 @@ def test_a_member_with_a_later_term_makes_the_leader_step_down():
     group.isolate(1)
     group.campaign(3)
     group.campaign(3)
-    assert (group[3].term, group[2].term) == (group[2].term + 2, 1)
+    assert group[3].term == group[2].term + 2
+    assert group[2].term == 1
     group.heal()
     group.tick(1)
-    assert (group[1].role, group[1].term) == (FOLLOWER, 3)
+    assert group[1].role == FOLLOWER
+    assert group[1].term == 3
     answers = [m for m in group.seen if m.kind is Kind.APP_RESP and (m.sender, m.term) == (3, 3)]
     assert answers, "a heartbeat of an earlier term must get a response"
     group.campaign(3)
@@ -58,7 +61,9 @@ def test_a_voter_votes_before_it_knows_that_it_is_a_member():
     group = Group(Member(1, (1, 2), check_quorum=True), Member(2, (1,), check_quorum=True))
     group.tick(2, 2 * E)
     group.campaign(1)
-    assert (group[1].role, group[2].role, group[2].node.leader) == (LEADER, FOLLOWER, 1)
+    assert group[1].role == LEADER
+    assert group[2].role == FOLLOWER
+    assert group[2].node.leader == 1
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
@@ -69,9 +74,11 @@ def test_only_pre_vote_keeps_a_follower_from_deposing_the_leader(pre_vote):
     group.deliver(group[3].work())
     group.tick(1)
     if pre_vote:
-        assert (group.roles(), group.terms()) == ([LEADER, FOLLOWER, FOLLOWER], [2] * 3)
+        assert group.roles() == [LEADER, FOLLOWER, FOLLOWER]
+        assert group.terms() == [2] * 3
     else:
-        assert (group[1].role, group.terms()) == (FOLLOWER, [3, 2, 3])
+        assert group[1].role == FOLLOWER
+        assert group.terms() == [3, 2, 3]
 
 
 def test_a_pre_candidate_of_an_old_term_does_not_block_an_election():
@@ -88,7 +95,8 @@ def test_a_pre_candidate_of_an_old_term_does_not_block_an_election():
     group.isolate(2)
     group.campaign(3)
     group.campaign(1)
-    assert (group[1].role, group[3].role) == (LEADER, FOLLOWER)
+    assert group[1].role == LEADER
+    assert group[3].role == FOLLOWER
 
 
 def migrating():
@@ -109,7 +117,8 @@ def test_pre_vote_is_enabled_and_the_leader_stays():
     group = migrating()
     group.campaign(3)
     group.campaign(3)
-    assert (group[1].role, group[3].role) == (LEADER, PRE_CANDIDATE)
+    assert group[1].role == LEADER
+    assert group[3].role == PRE_CANDIDATE
     group.tick(1)
     assert group[1].role is not LEADER
     group.campaign(1)
@@ -122,7 +131,9 @@ def test_after_forget_leader_a_member_votes(better):
     member = Member(log=[1, 1], pre_vote=True, check_quorum=True).follow(2, 1)
     assert member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "a member with a leader ignores pre-votes"
     member.node.forget_leader()
-    assert (member.role, member.term, member.node.leader) == (FOLLOWER, 1, 0)
+    assert member.role == FOLLOWER
+    assert member.term == 1
+    assert member.node.leader == 0
     (answer,) = of(Kind.PRE_VOTE_RESP, member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2 if better else 1))
     assert answer.reject is not better
 
@@ -130,7 +141,8 @@ def test_after_forget_leader_a_member_votes(better):
 def test_forget_leader_is_ignored_by_leaders_and_candidates():
     leader = Member().lead()
     leader.node.forget_leader()
-    assert (leader.role, leader.node.leader) == (LEADER, 1)
+    assert leader.role == LEADER
+    assert leader.node.leader == 1
     candidate = Member()
     candidate.node.campaign()
     candidate.node.forget_leader()
@@ -142,7 +154,9 @@ def test_an_isolated_leader_steps_down():
     group.campaign(1)
     group.isolate(1)
     group.tick(1, 2 * E)
-    assert (group[1].role, group[1].term, group[1].node.leader) == (FOLLOWER, 1, 0)
+    assert group[1].role == FOLLOWER
+    assert group[1].term == 1
+    assert group[1].node.leader == 0
     group.tick(2, E)
     group.tick(3, E)
     group.campaign(2)
@@ -163,7 +177,8 @@ def test_responses_of_a_removed_member_are_ignored():
     member = Member(check_quorum=True).lead()
     member.hear(Kind.VOTE_RESP, 9, 7, reject=True)
     member.hear(Kind.APP_RESP, 9, 7)
-    assert (member.role, member.term) == (LEADER, 1)
+    assert member.role == LEADER
+    assert member.term == 1
 
 
 def test_messages_for_others_or_without_a_term_are_ignored():
@@ -172,4 +187,5 @@ def test_messages_for_others_or_without_a_term_are_ignored():
     message.to = 3
     member.node.step(message)
     member.tell(Kind.HEARTBEAT, 2, 0)
-    assert (member.work(), member.node.leader) == ([], 0)
+    assert member.work() == []
+    assert member.node.leader == 0

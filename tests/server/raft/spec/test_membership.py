@@ -16,7 +16,10 @@ from coord.server.raft.progress import ProgressState
 from coord.server.raft.quorum import VoteResult, quorum_index, vote_result
 from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change, of
 
-ADD, REMOVE, UPDATE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.UPDATE, ChangeKind.ADD_LEARNER
+ADD = ChangeKind.ADD_VOTER
+REMOVE = ChangeKind.REMOVE
+UPDATE = ChangeKind.UPDATE
+LEARN = ChangeKind.ADD_LEARNER
 
 
 def kinds(member):
@@ -35,10 +38,12 @@ def test_one_change_at_a_time():
     member = Member().lead()
     member.ack(2)
     assert member.change((ADD, 4))
-    assert (kinds(member), member.core.pending_change) == ([NORMAL, CONF_CHANGE], 2)
+    assert kinds(member) == [NORMAL, CONF_CHANGE]
+    assert member.core.pending_change == 2
     assert member.change((ADD, 5))
     assert kinds(member) == [NORMAL, CONF_CHANGE, NORMAL]
-    assert (member.log()[2].data, member.core.pending_change) == (b"", 2)
+    assert member.log()[2].data == b""
+    assert member.core.pending_change == 2
     member.work()
     member.ack(2)
     assert member.change((ADD, 5))
@@ -134,7 +139,8 @@ def test_a_removed_leader_steps_down_or_stops_counting_itself(steps_down):
     member.ack(2, 2)
     assert member.core.tracker.config.to_state() == ConfState((2, 3))
     if steps_down:
-        assert (member.role, member.node.leader) == (FOLLOWER, 0)
+        assert member.role == FOLLOWER
+        assert member.node.leader == 0
         return
     assert {m.to for m in of(Kind.HEARTBEAT, member.tick())} == {2, 3}
     assert not member.node.propose(b"dropped")
@@ -158,7 +164,8 @@ def test_a_new_voter_catches_up_with_a_snapshot():
     assert Kind.SNAP in said
     assert any(m.reject for m in group.seen if m.kind is Kind.APP_RESP)
     group.tick(1)
-    assert (new.commit, new.core.tracker.config.to_state()) == (group[1].commit, ConfState((1, 2)))
+    assert new.commit == group[1].commit
+    assert new.core.tracker.config.to_state() == ConfState((1, 2))
     assert group[1].peer(2).state is ProgressState.REPLICATE
 
 

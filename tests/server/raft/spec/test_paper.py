@@ -35,7 +35,8 @@ def test_5_1_a_request_of_an_old_term_is_rejected():
     """Without pre-vote and check-quorum there is no response. With them the sender learns of the new term."""
     assert Member().follow(2, 5).hear(Kind.APP, 3, 4, entries=entries(1, 4)) == []
     (answer,) = Member(check_quorum=True).follow(2, 5).hear(Kind.APP, 3, 4)
-    assert (answer.kind, answer.term) == (Kind.APP_RESP, 5)
+    assert answer.kind == Kind.APP_RESP
+    assert answer.term == 5
 
 
 # 5.2 Leader election
@@ -48,7 +49,8 @@ def test_5_2_a_follower_stays_one_while_it_hears_a_leader_or_candidate():
         member.hear(Kind.HEARTBEAT, 2, term)
         member.tick(E - 1)
         member.hear(Kind.VOTE, 3, term + 1, index=9, log_term=9)
-    assert (member.role, member.core.vote) == (FOLLOWER, 3)
+    assert member.role == FOLLOWER
+    assert member.core.vote == 3
 
 
 def test_5_2_votes_of_a_majority_for_the_same_term_win():
@@ -73,9 +75,11 @@ def test_5_1_5_2_a_split_vote_ends_a_term_without_a_leader_and_begins_another():
     group.deliver([m for m in sent if (m.sender, m.to) in ((1, 3), (2, 4))])
     group.deliver([m for m in sent if (m.sender, m.to) not in ((1, 3), (2, 4))])
     group.settle()
-    assert (LEADER in group.roles(), group.terms()) == (False, [1] * 4)
+    assert (LEADER in group.roles()) is False
+    assert group.terms() == [1] * 4
     group.tick(2, E)
-    assert (group[2].role, group[2].term) == (LEADER, 2)
+    assert group[2].role == LEADER
+    assert group[2].term == 2
 
 
 # 5.3 Log replication
@@ -109,7 +113,9 @@ def test_5_4_2_figure_8():
     group.isolate(5)
     group.lost = lambda m: m.kind is Kind.APP and any(entry.term == 4 for entry in m.entries)
     group.campaign(1)
-    assert (group[1].role, group[1].term, group[1].terms) == (LEADER, 4, [1, 2, 4])
+    assert group[1].role == LEADER
+    assert group[1].term == 4
+    assert group[1].terms == [1, 2, 4]
     group[1].hear(Kind.APP_RESP, 2, index=2)
     group[1].hear(Kind.APP_RESP, 3, index=2)
     assert group[1].commit == 0, "(c): [1,2] is on three of five"

@@ -6,7 +6,9 @@ from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.messages import Kind
 from tests.server.raft.spec.group import Group, Member, entries, led
 
-ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
+ADD = ChangeKind.ADD_VOTER
+REMOVE = ChangeKind.REMOVE
+LEARN = ChangeKind.ADD_LEARNER
 
 
 # 6 Membership changes, one at a time as in the thesis: there is no joint consensus

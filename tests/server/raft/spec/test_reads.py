@@ -57,7 +57,8 @@ def test_a_new_leader_answers_after_its_first_commit(voters):
     assert member.role is LEADER
     assert member.node.read_index(b"early")
     writing = member.take()
-    assert (member.node.local_read_index(), writing.read_states) == (-1, [])
+    assert member.node.local_read_index() == -1
+    assert writing.read_states == []
     member.finish(writing)
     member.work()
     if len(voters) > 1:
@@ -75,7 +76,9 @@ def test_no_answered_read_is_kept():
         group[1].node.read_index(b"%d" % number)
         group.settle()
     reads = group[1].core.reads
-    assert (len(reads.rounds), reads.queued, reads.context) == (0, [], b"")
+    assert len(reads.rounds) == 0
+    assert reads.queued == []
+    assert reads.context == b""
     assert len(group[1].reads) == 5
 
 
@@ -164,7 +167,11 @@ def test_rounds_are_numbered_across_terms():
 def test_a_former_leader_forwards_reads():
     member = Member(1).follow(2, 2)
     (passed,) = member.hear(Kind.READ_INDEX, 3, 0, context=b"t")
-    assert (passed.kind, passed.to, passed.sender, passed.term, passed.context) == (Kind.READ_INDEX, 2, 3, 0, b"t")
+    assert passed.kind == Kind.READ_INDEX
+    assert passed.to == 2
+    assert passed.sender == 3
+    assert passed.term == 0
+    assert passed.context == b"t"
 
 
 def test_the_response_goes_to_the_reader():
@@ -173,12 +180,16 @@ def test_the_response_goes_to_the_reader():
     member.node.step(Message(Kind.READ_INDEX, 1, 3, context=b"t"))
     context = of(Kind.HEARTBEAT, member.work())[0].context
     (answer,) = of(Kind.READ_INDEX_RESP, member.hear(Kind.HEARTBEAT_RESP, 2, context=context))
-    assert (answer.to, answer.index, answer.context) == (3, 1, b"t")
+    assert answer.to == 3
+    assert answer.index == 1
+    assert answer.context == b"t"
 
 
 def test_without_a_leader_a_read_is_dropped():
     member = Member()
-    assert (member.node.read_index(b"t"), member.role, member.work()) == (False, FOLLOWER, [])
+    assert member.node.read_index(b"t") is False
+    assert member.role == FOLLOWER
+    assert member.work() == []
 
 
 def test_a_pending_read_is_answered_when_no_other_voter_is_left():

@@ -49,7 +49,10 @@ def test_a_restart_hands_out_committed_entries(snapshot):
     member = Member(storage=storage)
     ready = member.take()
     assert [entry.index for entry in ready.committed] == ([3] if snapshot else [1, 2, 3])
-    assert (ready.entries, ready.must_sync, ready.hard_state, ready.snapshot) == ([], False, None, None)
+    assert ready.entries == []
+    assert ready.must_sync is False
+    assert ready.hard_state is None
+    assert ready.snapshot is None
     member.finish(ready)
     assert not member.node.has_ready()
 
@@ -58,7 +61,9 @@ def test_a_restart_continues_after_the_applied_entries():
     """Applied entries were committed, even if the commit index on disk is older. It is not always synced."""
     member = Member(log=[1, 1, 1, 1], commit=1)
     member.start(applied=3)
-    assert (member.commit, member.core.log.applied, member.take().committed) == (3, 3, [])
+    assert member.commit == 3
+    assert member.core.log.applied == 3
+    assert member.take().committed == []
     with pytest.raises(InvariantBroken):
         member.start(applied=5)
 
@@ -69,7 +74,8 @@ def test_entries_are_replaced_while_they_are_written():
     writing = member.take()
     member.tell(Kind.APP, 3, 3, entries=entries(1, 3, 3))
     member.finish(writing)
-    assert (member.core.log.stable_index, [entry.term for entry in member.take().entries]) == (0, [3, 3])
+    assert member.core.log.stable_index == 0
+    assert [entry.term for entry in member.take().entries] == [3, 3]
 
 
 def test_one_ready_at_a_time():
@@ -93,10 +99,8 @@ def test_some_messages_are_sent_after_the_sync():
     follower.tell(Kind.APP, 1, 1, entries=entries(1, 1))
     follower.tell(Kind.HEARTBEAT, 1, 1)
     ready = follower.take()
-    assert ([m.kind for m in ready.messages], [m.kind for m in ready.messages_after_sync]) == (
-        [Kind.HEARTBEAT_RESP],
-        [Kind.APP_RESP],
-    )
+    assert [m.kind for m in ready.messages] == [Kind.HEARTBEAT_RESP]
+    assert [m.kind for m in ready.messages_after_sync] == [Kind.APP_RESP]
 
 
 def test_a_slow_disk_does_not_delay_heartbeats():
@@ -133,7 +137,8 @@ def test_committed_entries_are_handed_out_after_the_sync():
     member = Member(2)
     member.tell(Kind.APP, 1, 1, entries=entries(1, 1, data=b"x"), commit=1)
     ready = member.take()
-    assert (member.commit, ready.committed) == (1, [])
+    assert member.commit == 1
+    assert ready.committed == []
     member.finish(ready)
     assert [entry.index for entry in member.take().committed] == [1]
 

@@ -154,7 +154,9 @@ def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, comm
     (answer,) = member.hear(
         Kind.APP, 2, 2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
     )
-    assert (member.core.log.last_index, member.commit, answer.reject) == (last, committed, rejected)
+    assert member.core.log.last_index == last
+    assert member.commit == committed
+    assert answer.reject == rejected
 
 
 def test_committed_entries_do_not_change():
@@ -213,7 +215,8 @@ def test_only_conflicting_entries_are_dropped(index, terms, log, new):
 )
 def test_the_quorum_determines_the_commit_index(matches, log, term, commit):
     member = Member(voters=range(1, len(matches) + 1), log=log, term=max(log))
-    member.core.term, member.core.term_start = term, log.index(term) + 1 if term in log else len(log) + 1
+    member.core.term = term
+    member.core.term_start = log.index(term) + 1 if term in log else len(log) + 1
     for peer, match in enumerate(matches, 1):
         member.peer(peer).match = match
     replication.commit(member.core)
@@ -243,7 +246,8 @@ def test_a_new_leader_commits_with_an_entry_of_its_own(blocked):
     if blocked:
         group.lost = lambda m: m.kind is Kind.APP
     group.campaign(2)
-    assert (group[2].role, group[2].commit) == (LEADER, 1 if blocked else 4)
+    assert group[2].role == LEADER
+    assert group[2].commit == (1 if blocked else 4)
     if blocked:
         group.heal()
         group.tick(2)

@@ -31,13 +31,17 @@ def sending():
     member = leader()
     member.peer(2).next = 11
     (snap,) = member.hear(Kind.APP_RESP, 2, reject=True, index=10, hint=0)
-    assert (snap.kind, snap.to, snap.snapshot) == (Kind.SNAP, 2, SnapshotMetadata(11, 11, ConfState((1, 2))))
+    assert snap.kind == Kind.SNAP
+    assert snap.to == 2
+    assert snap.snapshot == SnapshotMetadata(11, 11, ConfState((1, 2)))
     return member
 
 
 def test_a_peer_that_needs_compacted_entries_gets_a_snapshot():
     peer = sending().peer(2)
-    assert (peer.state, peer.pending_snapshot, peer.next) == (ProgressState.SNAPSHOT, 11, 12)
+    assert peer.state == ProgressState.SNAPSHOT
+    assert peer.pending_snapshot == 11
+    assert peer.next == 12
 
 
 def test_an_unavailable_snapshot_is_requested_again(monkeypatch):
@@ -64,7 +68,10 @@ def test_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     member = sending()
     member.node.report_snapshot(2, ok=ok)
     peer = member.peer(2)
-    assert (peer.state, peer.pending_snapshot, peer.next, peer.paused) == (ProgressState.PROBE, 0, next_index, True)
+    assert peer.state == ProgressState.PROBE
+    assert peer.pending_snapshot == 0
+    assert peer.next == next_index
+    assert peer.paused is True
     member.node.report_snapshot(2, ok=False)
     assert peer.next == next_index, "a second report must have no effect"
     assert member.propose() == []
@@ -75,7 +82,10 @@ def test_a_response_ends_the_wait():
     member = sending()
     sent = of(Kind.APP, member.ack(2, 11))
     peer = member.peer(2)
-    assert (peer.state, peer.match, peer.next, len(peer.inflights)) == (ProgressState.REPLICATE, 11, 13, 1)
+    assert peer.state == ProgressState.REPLICATE
+    assert peer.match == 11
+    assert peer.next == 13
+    assert len(peer.inflights) == 1
     assert [entry.index for entry in sent[0].entries] == [12]
 
 
@@ -90,7 +100,8 @@ def test_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
     member.ack(2, 10)
     assert member.peer(2).state is ProgressState.SNAPSHOT, "the log begins with 12"
     member.ack(2, 12)
-    assert (member.peer(2).state, member.peer(2).match) == (ProgressState.REPLICATE, 12)
+    assert member.peer(2).state == ProgressState.REPLICATE
+    assert member.peer(2).match == 12
 
 
 def test_an_inactive_peer_gets_no_snapshot():
@@ -108,7 +119,9 @@ def test_a_snapshot_replaces_the_log():
     member = Member(2, log=[1, 1], voters=(1, 2))
     member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
     log = member.core.log
-    assert (log.last_index, log.last_term, log.committed) == (11, 11, 11)
+    assert log.last_index == 11
+    assert log.last_term == 11
+    assert log.committed == 11
     assert member.core.tracker.config.to_state() == MARK.conf
     for _ in range(2 * E):
         member.node.tick()
@@ -134,7 +147,8 @@ def test_a_snapshot_replaces_the_log():
 def test_a_snapshot_contains_the_membership(conf, learner):
     member = Member(2, voters=(1, 3) if learner else (1, 2, 3), learners=(2,) if learner else ())
     (answer,) = member.hear(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(11, 11, conf))
-    assert (answer.index, member.core.tracker.config.to_state()) == (11, conf)
+    assert answer.index == 11
+    assert member.core.tracker.config.to_state() == conf
     assert sorted(member.core.tracker.progress) == sorted({*conf.voters, *conf.learners})
     assert member.core.promotable == (2 in conf.voters)
 
@@ -142,22 +156,29 @@ def test_a_snapshot_contains_the_membership(conf, learner):
 def test_an_unneeded_snapshot_is_ignored():
     member = Member(2, log=[1, 1, 1], commit=2)
     (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(1, 1, ConfState((1, 2, 3))))
-    assert (answer.index, member.commit, member.terms) == (2, 2, [1, 1, 1])
+    assert answer.index == 2
+    assert member.commit == 2
+    assert member.terms == [1, 1, 1]
     (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(3, 1, ConfState((1, 2, 3))))
-    assert (answer.index, member.commit, member.terms) == (3, 3, [1, 1, 1])
+    assert answer.index == 3
+    assert member.commit == 3
+    assert member.terms == [1, 1, 1]
     assert member.storage.snapshot().index == 0
 
 
 def test_a_snapshot_without_this_member_is_ignored():
     member = Member(2, log=[1])
     (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))
-    assert (answer.index, member.terms) == (0, [1])
+    assert answer.index == 0
+    assert member.terms == [1]
 
 
 def test_the_sender_of_a_snapshot_is_the_leader():
     member = Member(2)
     member.hear(Kind.SNAP, 1, 11, snapshot=MARK)
-    assert (member.node.leader, member.term, member.role) == (1, 11, FOLLOWER)
+    assert member.node.leader == 1
+    assert member.term == 11
+    assert member.role == FOLLOWER
 
 
 def test_a_slow_follower_catches_up_by_a_snapshot():
@@ -172,7 +193,8 @@ def test_a_slow_follower_catches_up_by_a_snapshot():
     group.propose(1)
     for _ in range(2):
         group.tick(1)
-    assert (group[3].commit, group[3].storage.snapshot().index) == (group[1].commit, 101)
+    assert group[3].commit == group[1].commit
+    assert group[3].storage.snapshot().index == 101
     assert group[1].peer(3).state is ProgressState.REPLICATE
 
 
@@ -181,7 +203,9 @@ def test_nothing_is_applied_before_a_snapshot_is_installed():
     member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
     member.tell(Kind.APP, 1, index=11, log_term=11, entries=entries(12, 11), commit=12)
     ready = member.take()
-    assert (ready.snapshot, [entry.index for entry in ready.entries], ready.committed) == (MARK, [12], [])
+    assert ready.snapshot == MARK
+    assert [entry.index for entry in ready.entries] == [12]
+    assert ready.committed == []
     member.finish(ready)
     assert [entry.index for entry in member.take().committed] == [12]
 
@@ -190,7 +214,9 @@ def test_a_log_that_is_being_replaced_is_not_read():
     """Until the snapshot is installed, the disk still has the old log, which may differ."""
     log = Member(2, log=[1] * 12).core.log
     log.restore(SnapshotMetadata(11, 5, MARK.conf))
-    assert (log.term(11), log.last_index, log.first_index) == (5, 11, 12)
+    assert log.term(11) == 5
+    assert log.last_index == 11
+    assert log.first_index == 12
     for index in (9, 10):
         with pytest.raises(Compacted):
             log.term(index)
@@ -206,8 +232,11 @@ def test_two_snapshots_in_short_succession():
     first = member.take()
     member.tell(Kind.SNAP, 1, 11, snapshot=newer)
     member.finish(first)
-    assert (member.core.log.applied, member.core.promotable) == (11, False)
+    assert member.core.log.applied == 11
+    assert member.core.promotable is False
     second = member.take()
     assert second.snapshot == newer
     member.finish(second)
-    assert (member.core.log.applied, member.core.promotable, member.node.has_ready()) == (20, True, False)
+    assert member.core.log.applied == 20
+    assert member.core.promotable is True
+    assert member.node.has_ready() is False

@@ -14,7 +14,9 @@ from coord.server.raft.messages import Kind
 from coord.server.runtime.invariant import InvariantBroken
 from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
 
-ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
+ADD = ChangeKind.ADD_VOTER
+REMOVE = ChangeKind.REMOVE
+LEARN = ChangeKind.ADD_LEARNER
 
 
 # 3.8 Persisted state
@@ -25,7 +27,8 @@ def test_3_8_term_and_vote_are_durable_before_the_answer():
     member = Member()
     member.tell(Kind.VOTE, 2, 1)
     ready = member.take()
-    assert (ready.hard_state, ready.must_sync) == (HardState(1, 2, 0), True)
+    assert ready.hard_state == HardState(1, 2, 0)
+    assert ready.must_sync is True
     assert [m.kind for m in ready.messages_after_sync] == [Kind.VOTE_RESP]
     member.start()
     assert member.hear(Kind.VOTE, 3, 1)[0].reject is False, "a vote that was never synced or sent is not binding"

@@ -16,7 +16,9 @@ def test_leadership_is_transferred_to_an_up_to_date_member(asked_at, lease):
     group.campaign(1)
     group[asked_at].node.transfer_leadership(3)
     group.settle()
-    assert (group[3].role, group[1].role, group[1].node.leader) == (LEADER, FOLLOWER, 3)
+    assert group[3].role == LEADER
+    assert group[1].role == FOLLOWER
+    assert group[1].node.leader == 3
     assert Kind.PRE_VOTE not in [m.kind for m in group.seen if m.sender == 3]
 
 
@@ -32,7 +34,8 @@ def test_a_slow_member_catches_up_before_the_transfer(compacted):
     group[1].node.transfer_leadership(3)
     group.settle()
     group.tick(1)
-    assert (group[3].role, group[3].storage.snapshot().index) == (LEADER, 2 if compacted else 0)
+    assert group[3].role == LEADER
+    assert group[3].storage.snapshot().index == (2 if compacted else 0)
 
 
 @pytest.mark.parametrize("to", [1, 4, 9])
@@ -41,7 +44,8 @@ def test_a_transfer_to_the_leader_an_unknown_member_or_a_learner_is_ignored(to):
     group.campaign(1)
     group[1].node.transfer_leadership(to)
     group.settle()
-    assert (group[1].role, group[1].core.transferee) == (LEADER, 0)
+    assert group[1].role == LEADER
+    assert group[1].core.transferee == 0
 
 
 def test_a_transfer_to_a_failed_member_times_out():
@@ -51,9 +55,12 @@ def test_a_transfer_to_a_failed_member_times_out():
     group[1].node.transfer_leadership(3)
     assert not group.propose(1)
     group.tick(1, E - 1)
-    assert (group[1].core.transferee, group.propose(1)) == (3, False)
+    assert group[1].core.transferee == 3
+    assert group.propose(1) is False
     group.tick(1)
-    assert (group[1].role, group[1].core.transferee, group.propose(1)) == (LEADER, 0, True)
+    assert group[1].role == LEADER
+    assert group[1].core.transferee == 0
+    assert group.propose(1) is True
 
 
 def test_another_election_ends_a_transfer():
@@ -62,7 +69,9 @@ def test_another_election_ends_a_transfer():
     group.isolate(3)
     group[1].node.transfer_leadership(3)
     group.campaign(2)
-    assert (group[1].role, group[1].term, group[1].core.transferee) == (FOLLOWER, 2, 0)
+    assert group[1].role == FOLLOWER
+    assert group[1].term == 2
+    assert group[1].core.transferee == 0
 
 
 @pytest.mark.parametrize("kind", [ChangeKind.REMOVE, ChangeKind.ADD_LEARNER])
@@ -70,7 +79,8 @@ def test_a_transfer_ends_if_its_target_is_removed_or_demoted(kind):
     member = Member().lead()
     member.node.transfer_leadership(3)
     member.node.apply_conf_change(change((kind, 3)))
-    assert (member.core.transferee, member.node.propose(b"x")) == (0, True)
+    assert member.core.transferee == 0
+    assert member.node.propose(b"x") is True
 
 
 def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
@@ -80,7 +90,8 @@ def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
     member.node.transfer_leadership(3)
     assert member.core.election_elapsed == E - 1, "a repeated request must not extend the transfer"
     member.node.transfer_leadership(2)
-    assert (member.core.transferee, member.core.election_elapsed) == (2, 0)
+    assert member.core.transferee == 2
+    assert member.core.election_elapsed == 0
     member.node.transfer_leadership(1)
     assert (member.core.transferee, member.node.propose(b"x")) == (0, True), "a transfer to the leader cancels it"
 
@@ -88,4 +99,5 @@ def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
 def test_a_member_without_configuration_does_not_campaign():
     member = Member(1, voters=(2, 3, 4))
     member.hear(Kind.TIMEOUT_NOW, 2, 1)
-    assert (member.role, member.term) == (FOLLOWER, 1)
+    assert member.role == FOLLOWER
+    assert member.term == 1

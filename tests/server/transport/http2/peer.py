@@ -87,7 +87,8 @@ class Network:
 
     def take(self) -> bytes:
         """Return the written data to the client, which empties the write buffer."""
-        data, self.written = self.written, b""
+        data = self.written
+        self.written = b""
         if self.connection.writer.paused:
             self.connection.resume_writing()
         return data

@@ -252,7 +252,8 @@ def test_too_many_pings_end_the_connection_as_in_grpc_go() -> None:
     client.exchange()
     ping(client, 4)
     found = goaway(client)
-    assert (found.error_code, found.additional_data) == (frames.ENHANCE_YOUR_CALM, b"too_many_pings")
+    assert found.error_code == frames.ENHANCE_YOUR_CALM
+    assert found.additional_data == b"too_many_pings"
 
 
 def test_pings_at_the_permitted_interval_are_accepted() -> None:
@@ -279,7 +280,8 @@ def test_clients_may_ping_after_each_response() -> None:
 @pytest.mark.parametrize(("responses", "pings", "immediate"), [(0, 1, 1), (1, 1, 0), (1, 2, 2)])
 def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int, pings: int, immediate: int) -> None:
     """Otherwise grpc-go pings after every response, which doubles the packets for sequential requests."""
-    client, acknowledgement = Client(EchoServer()).connect(), frame(frames.PING, frames.ACK, 0, b"12345678")
+    client = Client(EchoServer()).connect()
+    acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
     for _ in range(responses):
         client.ask(b"x")
     ping(client, pings, every=0)
@@ -307,7 +309,8 @@ def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_d
 
 
 def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> None:
-    client, acknowledgement = Client(EchoServer()).connect(), frame(frames.PING, frames.ACK, 0, b"12345678")
+    client = Client(EchoServer()).connect()
+    acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
     for expected in (0, 2, 0):
         client.ask(b"x")
         ping(client, 1, every=0)
@@ -365,7 +368,8 @@ def test_responses_are_written_together() -> None:
             super().write(data)
 
     server = EchoServer()
-    loop, network = Loop(), Counting()
+    loop = Loop()
+    network = Counting()
     served = Connection(server, loop)  # type: ignore[arg-type]  # as much of a loop as it needs
     network.connection = served
     served.connection_made(network)

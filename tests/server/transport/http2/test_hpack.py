@@ -15,7 +15,8 @@ BLOCKS = some.lists(some.tuples(some.lists(some.tuples(NAMES, some.binary(max_si
 
 @given(BLOCKS)
 def test_headers_are_decoded_as_they_were_encoded(blocks: list[tuple[list[tuple[bytes, bytes]], bool]]) -> None:
-    encoder, decoder = hpack.Encoder(), Decoder(list)
+    encoder = hpack.Encoder()
+    decoder = Decoder(list)
     for headers, packed in blocks:
         assert decoder.decode(encoder.encode(headers, huffman=packed)) == headers
 
@@ -46,7 +47,8 @@ def test_equal_blocks_are_decoded_once(result: object) -> None:
 
 
 def test_equal_blocks_are_decoded_again_after_the_table_has_changed() -> None:
-    encoder, decoder = hpack.Encoder(), Decoder(list)
+    encoder = hpack.Encoder()
+    decoder = Decoder(list)
     decoder.decode(encoder.encode([(b"a", b"b")]))
     newest = encoder.encode([(b"a", b"b")])
     assert decoder.decode(newest) == [(b"a", b"b")]
@@ -55,7 +57,8 @@ def test_equal_blocks_are_decoded_again_after_the_table_has_changed() -> None:
 
 
 def test_a_smaller_table_evicts_entries() -> None:
-    encoder, decoder = hpack.Encoder(), Decoder(list)
+    encoder = hpack.Encoder()
+    decoder = Decoder(list)
     decoder.decode(encoder.encode([(b"a", b"b")]))
     newest = encoder.encode([(b"a", b"b")])
     decoder.decode(b"\x20")
@@ -91,7 +94,8 @@ def test_a_short_block_cannot_expand_to_a_long_list() -> None:
 
 @given(some.lists(some.binary(max_size=30) | some.sampled_from([b"\x40\x01a\x01b", b"\xbe", b"\x20", b"\x3f\xe1\x1f"])))
 def test_any_bytes_are_decoded_or_refused_as_by_another_library(blocks: list[bytes]) -> None:
-    ours, theirs = Decoder(list), hpack.Decoder()
+    ours = Decoder(list)
+    theirs = hpack.Decoder()
     for block in blocks:
         try:
             expected = theirs.decode(block, raw=True)

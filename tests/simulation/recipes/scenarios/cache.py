@@ -22,7 +22,8 @@ from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Program, SimClient, Violation
 
-START, END = b"c/", b"c0"
+START = b"c/"
+END = b"c0"
 KEYS = (b"c/a", b"c/b", b"c/c", b"other")
 FLASH = b"c/flash"
 LOOK_SECONDS = 0.2  # polling interval while waiting for a revision
@@ -115,7 +116,8 @@ class CacheScenario(Scenario):
         """Commit one transaction on one or two keys, or two transactions that cancel out."""
         self._number += 1
         number = self._number
-        first, second = KEYS[number % 4], KEYS[number * 7 // 4 % 4]
+        first = KEYS[number % 4]
+        second = KEYS[number * 7 // 4 % 4]
         write = Put(first, b"%d" % number)
         match number % 5:
             case 0:
@@ -127,7 +129,8 @@ class CacheScenario(Scenario):
         return [Txn(then=(write,))]
 
     async def _see(self, client: SimClient, follower: CacheMirror, revision: int) -> None:
-        backend, mirror = client.backend, follower
+        backend = client.backend
+        mirror = follower
         until = backend.now() + 60
         while mirror.revision < revision:
             await mirror.confirm(Retrier(backend, None))
@@ -149,7 +152,8 @@ class CacheScenario(Scenario):
     def check(self) -> None:
         """Check that no cache has moved backwards."""
         for _, follower in self._followers:
-            known, now = self._known.get(id(follower), 0), follower.revision
+            known = self._known.get(id(follower), 0)
+            now = follower.revision
             if now < known:
                 raise Violation(f"a cache went back from revision {known} to {now}")
             self._known[id(follower)] = now

@@ -78,10 +78,13 @@ class CounterScenario(Scenario):
                 client.start(self.count(client, EagerCounter(client.backend, b"N", options, self.world.clock.now)))
 
     async def count(self, client: SimClient, counter: StoredCounter) -> int:
-        backend, shape, added = client.backend, self.shape, 0
+        backend = client.backend
+        shape = self.shape
+        added = 0
         for _ in range(shape.calls):
             step = next(self._steps)
-            by, deadline = 2**step, backend.now() + shape.call_timeout
+            by = 2**step
+            deadline = backend.now() + shape.call_timeout
             try:
                 if shape.swaps and step % shape.swaps == 0:
                     reported = await counter.swap(by.__add__, deadline)
@@ -116,7 +119,8 @@ class CounterScenario(Scenario):
     def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         is_update = any(event.item.key.startswith(RECEIPTS) for event in events)  # a fold has no receipt
         for event in events:
-            key, fields = event.item.key, event.item.value.split()
+            key = event.item.key
+            fields = event.item.value.split()
             if not key.startswith(KEY):
                 continue
             if event.kind is EventKind.DELETE:
@@ -137,7 +141,8 @@ class CounterScenario(Scenario):
     def _restart(self, ends: float) -> None:
         if math.inf > self._ends > self.world.clock.now():
             raise Violation("the counter was reset before the end of its period")
-        self._value, self._ends = START, ends
+        self._value = START
+        self._ends = ends
 
     def _add(self, by: int) -> None:
         if by <= 0 or by & (by - 1) or by in self._made:

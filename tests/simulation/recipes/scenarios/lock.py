@@ -49,7 +49,8 @@ class LockScenario(Contention):
 
     async def contend(self, client: SimClient) -> int:
         """Acquire, write and release repeatedly. Return the number of acquisitions."""
-        shape, line = self.shape, WaitQueue(client.backend, lock_rules(NAME))
+        shape = self.shape
+        line = WaitQueue(client.backend, lock_rules(NAME))
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     def _record_late_deletions(self, _revision: int, events: list[WatchEvent]) -> None:

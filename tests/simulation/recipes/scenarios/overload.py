@@ -79,7 +79,8 @@ class _EagerCounter(StoredCounter):
 
 def _quota(choices: Choices, limit: float, kind: type[StoredCounter] = StoredCounter) -> tuple[Scenario, list[Call]]:
     made = counter.CounterScenario(choices, counter.Shape((), calls=1, call_timeout=limit))
-    options, now = CounterOptions(counter.START, period=MONTH), made.world.clock.now
+    options = CounterOptions(counter.START, period=MONTH)
+    now = made.world.clock.now
     return made, [lambda client: made.count(client, kind(client.backend, b"N", options, now))]
 
 
@@ -95,7 +96,9 @@ LIMITS: list[Recipe] = [_quota, _rate_limit]
 
 
 def _two_clients(world: SimWorld, *, latency: float, faults: Faults, fault_spacing: int) -> list[SimClient]:
-    world.net.latency, world.faults, world.budget = latency, faults, world.choices.number(4)
+    world.net.latency = latency
+    world.faults = faults
+    world.budget = world.choices.number(4)
     world.spread_faults(steps=fault_spacing)
     return [world.add_client(), world.add_client()]
 

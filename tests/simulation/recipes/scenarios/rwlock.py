@@ -17,7 +17,8 @@ from tests.simulation.recipes.scenarios.contention import NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient
 
-READS, WRITES = reader_rules(NAME), writer_rules(NAME)
+READS = reader_rules(NAME)
+WRITES = writer_rules(NAME)
 WRITERS = writers_of(NAME) + b"/"
 
 
@@ -51,7 +52,8 @@ class RWLockScenario(Contention):
                 client.start(self.contend(client, program == "w"))
 
     async def contend(self, client: SimClient, writes: bool) -> int:
-        shape, line = self.shape, WaitQueue(client.backend, WRITES if writes else READS)
+        shape = self.shape
+        line = WaitQueue(client.backend, WRITES if writes else READS)
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     def lane_of(self, key: bytes) -> QueueRules:

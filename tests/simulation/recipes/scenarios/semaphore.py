@@ -61,7 +61,8 @@ class SemaphoreScenario(Contention):
                 client.start(self.contend(client, Demand(*next(demands))))
 
     async def contend(self, client: SimClient, demand: Demand) -> int:
-        shape, line = self.shape, PermitQueue(client.backend, NAME, demand)
+        shape = self.shape
+        line = PermitQueue(client.backend, NAME, demand)
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
@@ -107,7 +108,8 @@ class SemaphoreScenario(Contention):
         """A waiter keeps watching keys that have gone while others still block it. See `_no_permit_is_free`."""
 
     def _no_permit_is_free(self) -> None:
-        server, now = self.world.server, self.world.clock.now()
+        server = self.world.server
+        now = self.world.clock.now()
         queue = sorted(server.keys(PLACES), key=server.create_revision)
         for client in self.world.clients:
             # An idle coroutine that is not watching is pausing before a retry.

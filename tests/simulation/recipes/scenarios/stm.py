@@ -82,7 +82,8 @@ class StmScenario(Scenario):
 
     async def _move_all(self, client: SimClient) -> None:
         for number in range(self.shape.each):
-            source, target = ACCOUNTS[number % 3], ACCOUNTS[(number + 1 + client.index) % 3]
+            source = ACCOUNTS[number % 3]
+            target = ACCOUNTS[(number + 1 + client.index) % 3]
 
             await self._transact(client, partial(self._move, client, source, target))
 
@@ -120,7 +121,8 @@ class StmScenario(Scenario):
             await client.backend.sleep(until=client.backend.now() + self.shape.think)
 
     async def _transact(self, client: SimClient, work: Any) -> None:
-        backend, shape = client.backend, self.shape
+        backend = client.backend
+        shape = self.shape
         self._marks += 1
         mark = b"%s%d" % (DONE, self._marks)
 

@@ -110,7 +110,8 @@ class Scenario:
         self.check()
         if self.load.callers:
             self.load.check()
-        failed, self.world.failed = self.world.failed, None
+        failed = self.world.failed
+        self.world.failed = None
         if failed is None or failed.error is None:
             return
         if isinstance(failed.error, Violation):
