@@ -21,7 +21,7 @@ from coord.cli import certificates, cluster_admin, cluster_folder
 from coord.errors import UsageError
 from coord.server.config import flags
 from coord.server.config.file import from_file
-from tests.cli.test_main import run
+from tests.support.cli import run_cli
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +44,7 @@ def files(pattern: str = "*.*") -> dict[Path, bytes]:
 
 
 def test_init_accepts_names_and_addresses(capsys):
-    code, out, _ = run(capsys, "cluster", "init", "prod", *MEMBERS)
+    code, out, _ = run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     assert code == 0
     assert out.count("coord server --config-file /etc/coord/server.yaml") == 3
     assert [settings(name)["listen-peer-urls"] for name in "abc"] == [
@@ -58,26 +58,26 @@ def test_init_accepts_names_and_addresses(capsys):
 
 
 def test_init_fills_an_empty_folder(capsys):
-    assert run(capsys, "cluster", "init", ".", *MEMBERS)[0] == 0
+    assert run_cli(capsys, "cluster", "init", ".", *MEMBERS)[0] == 0
     assert sorted(each.name for each in Path().iterdir()) == [".gitignore", "a", "b", "c", "ca", "root"]
 
 
 def test_init_warns_of_two_members_and_refuses_one(capsys):
-    assert run(capsys, "cluster", "init", "prod", "a=a")[0] == 2
-    code, _, err = run(capsys, "cluster", "init", "prod", "a=a", "b=b")
+    assert run_cli(capsys, "cluster", "init", "prod", "a=a")[0] == 2
+    code, _, err = run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b")
     assert code == 0
     assert "Add a third" in err
 
 
 def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
     ignore = Path("prod/.gitignore")
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     for each in Path("prod").glob("[a-z]*"):
         shutil.rmtree(each)
-    assert run(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
+    assert run_cli(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
     assert "*" in ignore.read_text().splitlines()
     ignore.unlink()
-    assert run(capsys, "cluster", "add-member", "prod", "d=d")[0] == 0
+    assert run_cli(capsys, "cluster", "add-member", "prod", "d=d")[0] == 0
     assert ignore.exists() is False
 
 
@@ -94,7 +94,7 @@ def edit(names: str, changes: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(("host", "directory", "wal"), [("d", "/conf", "/secret"), ("h:2409", "/conf/d", None)])
 def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal):
-    run(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399")
+    run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399")
     shared = {
         "backup-dir": "/secret",
         "enable-grpc-gateway": True,
@@ -110,7 +110,7 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
     for name in "abc":
         for file, content in {"lists/users.crl": "same", "jwt.key": "same", "members.crl": name, "notes": ""}.items():
             certificates.write_private(Path("prod", name, file), content.encode())
-    code, out, err = run(capsys, "cluster", "add-member", "prod", f"d={host}", "--config-dir=/conf")
+    code, out, err = run_cli(capsys, "cluster", "add-member", "prod", f"d={host}", "--config-dir=/conf")
     added = settings("d")
     assert code == 0
     assert added["backup-dir"] == "/secret"
@@ -131,10 +131,10 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
 
 
 def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
-    run(capsys, "cluster", "init", "prod", "a=a", "b=b")
+    run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b")
     shutil.rmtree("prod/b")
     edit("a", {"auth-token": "jwt,priv-key=/etc/coord/tls.key", "data-dir": "/own"})
-    run(capsys, "cluster", "add-member", "prod", "d=d")
+    run_cli(capsys, "cluster", "add-member", "prod", "d=d")
     assert settings("d")["name"] == "d"
     assert settings("d")["data-dir"] == "/var/lib/coord/data"
     assert len(set(files("tls.key").values())) == 3
@@ -142,11 +142,11 @@ def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
 
 @pytest.mark.parametrize("require_auth", [None, True])
 def test_files_without_client_certificates_stay_valid(capsys, require_auth):
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     section = "client-transport-security"
     edit("abc", {f"{section}.client-cert-auth": False, f"{section}.trusted-ca-file": None})
     edit("abc", {"require-auth": require_auth})
-    assert "coord member add https://d:2380" in run(capsys, "cluster", "add-member", "prod", "d=d")[1]
+    assert "coord member add https://d:2380" in run_cli(capsys, "cluster", "add-member", "prod", "d=d")[1]
     for name in "abcd":
         config = flags.build(from_file(f"prod/{name}/server.yaml"))
         assert config.require_auth is False
@@ -154,16 +154,16 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
 
 
 def test_the_list_of_members_replaces_discovery(capsys):
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     edit("abc", {"initial-cluster": None, "discovery-srv": "example.com"})
-    run(capsys, "cluster", "add-member", "prod", "d=d")
+    run_cli(capsys, "cluster", "add-member", "prod", "d=d")
     for name in "abcd":
         assert not flags.build(from_file(f"prod/{name}/server.yaml")).discovery.enabled
 
 
 @pytest.mark.parametrize(("name", "copy"), [("a", "a.bak"), ("a", "old"), ("root", "root.bak")])
 def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
-    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     path = shutil.copytree(Path("prod", name), Path("prod", copy), copy_function=shutil.copy)  # Wine lacks copy2
     before = files()
     for words in (
@@ -172,15 +172,15 @@ def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
         "renew prod",
         "add-user prod u --prefix /",
     ):
-        code, _, err = run(capsys, "cluster", *words.split())
+        code, _, err = run_cli(capsys, "cluster", *words.split())
         assert code == 2
         assert str(path) in err
         assert files() == before
 
 
 def test_members_on_one_host_share_no_directory_or_port(capsys):
-    run(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=other", "--config-dir=/conf", "--data-dir=/srv")
-    run(capsys, "cluster", "add-member", "prod", "d=other:2389", "--config-dir=/conf", "--data-dir=/srv")
+    run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=other", "--config-dir=/conf", "--data-dir=/srv")
+    run_cli(capsys, "cluster", "add-member", "prod", "d=other:2389", "--config-dir=/conf", "--data-dir=/srv")
     assert [
         (each["peer-transport-security"]["key-file"], each["data-dir"], each["listen-metrics-urls"])
         for each in map(settings, "abcd")
@@ -212,7 +212,7 @@ def test_members_on_one_host_share_no_directory_or_port(capsys):
     ],
 )
 def test_a_refused_init_leaves_nothing(capsys, third, message):
-    code, _, err = run(capsys, "cluster", "init", "prod", "a=a", "b=b", third)
+    code, _, err = run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b", third)
     assert code == 2, err
     assert message in err, err
     assert list(Path().iterdir()) == [], err
@@ -236,9 +236,9 @@ def test_a_refused_init_leaves_nothing(capsys, third, message):
     ],
 )
 def test_a_refused_command_changes_nothing(capsys, words, message):
-    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     before = files()
-    code, _, err = run(capsys, "cluster", *words.split())
+    code, _, err = run_cli(capsys, "cluster", *words.split())
     assert code == 2, err
     assert message in err, err
     assert files() == before, err
@@ -262,7 +262,7 @@ CHANGES = [("add-member prod d=d", "abcd"), (f"add-member prod {UNREACHABLE[0]}"
 @pytest.mark.parametrize(("command", "names"), [("init prod a=a b=b c=c", "abc"), ("renew prod", "abc"), *CHANGES])
 def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monkeypatch, command, names):
     if not command.startswith("init"):
-        run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+        run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     write = certificates.write_private
     allowed = 0
 
@@ -276,7 +276,7 @@ def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monke
     monkeypatch.setattr(cluster_folder, "write_private", write_or_interrupt)
     for allowed in range(30):  # noqa: B007 - the function above reads it
         keys = {path: key for path, key in files("*.key").items() if path.parent.name in (*names, "ca", "root")}
-        code, _, err = run(capsys, "cluster", *command.split())
+        code, _, err = run_cli(capsys, "cluster", *command.split())
         assert keys.items() <= files("*.key").items()
         if code == 0:
             assert_all_files_list(names)
@@ -287,11 +287,11 @@ def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monke
 
 @pytest.mark.parametrize(("command", "names"), CHANGES)
 def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys, command, names):
-    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     old = settings("b") | {"join": "https://127.0.0.1:2", "initial-cluster-state": "existing", "backup-dir": "/backups"}
     del old["require-auth"]
     Path("prod/b/server.yaml").write_text(yaml.safe_dump(old))
-    code, out, _ = run(capsys, "cluster", *command.split())
+    code, out, _ = run_cli(capsys, "cluster", *command.split())
     assert_all_files_list(names)
     assert code == 0
     assert settings("b")["backup-dir"] == "/backups"
@@ -299,19 +299,19 @@ def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys,
 
 
 def test_the_last_member_cannot_be_removed(capsys):
-    run(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     remove = ("--command-timeout=0.05", "cluster", "remove-member", "--yes", "prod")
-    assert [run(capsys, *remove, name)[0] for name in "abc"] == [0, 0, 2]
+    assert [run_cli(capsys, *remove, name)[0] for name in "abc"] == [0, 0, 2]
     assert_all_files_list("c")
 
 
 @pytest.mark.parametrize("ca", ["members", "users"])
 def test_renewal_refuses_a_ca_that_the_members_do_not_have(capsys, monkeypatch, ca):
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     monkeypatch.setattr(certificates, "_CA_LIFETIME", timedelta(days=9000))
     certificates.create_ca(Path("prod/ca", ca))  # with the same key
     before = files()
-    code, _, err = run(capsys, "cluster", "renew", "prod")
+    code, _, err = run_cli(capsys, "cluster", "renew", "prod")
     assert code == 2
     assert "Replace all keys" in err
     assert files() == before
@@ -323,17 +323,17 @@ def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch)
             raise PermissionError(13, "Permission denied", str(path))
         return iterdir(path)
 
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     iterdir = Path.iterdir
     monkeypatch.setattr(Path, "iterdir", deny)  # a mode would not stop root
-    code, out, err = run(capsys, "cluster", "renew", "prod")
+    code, out, err = run_cli(capsys, "cluster", "renew", "prod")
     assert code == 1
     assert out == ""
     assert "Permission denied" in err
 
 
 def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys):
-    run(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399", "--config-dir=/conf")
+    run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399", "--config-dir=/conf")
     for section, ca in {"peer-transport-security": "members.crt", "client-transport-security": "users.crt"}.items():
         trusted = settings("a")[section]["trusted-ca-file"].replace("/conf", "prod")
         assert Path(trusted).read_bytes() == Path("prod/ca", ca).read_bytes()
@@ -344,10 +344,10 @@ def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys
 
 def test_renewal_signs_no_certificate_of_another_ca(capsys):
     for name in ("prod", "other"):
-        run(capsys, "cluster", "init", name, *MEMBERS)
+        run_cli(capsys, "cluster", "init", name, *MEMBERS)
     Path("other/root").rename("prod/intruder")
     before = Path("prod/intruder/tls.crt").read_bytes()
-    code, _, err = run(capsys, "cluster", "renew", "prod")
+    code, _, err = run_cli(capsys, "cluster", "renew", "prod")
     assert code == 2
     assert "was not issued by" in err
     assert Path("prod/intruder/tls.crt").read_bytes() == before
@@ -355,17 +355,17 @@ def test_renewal_signs_no_certificate_of_another_ca(capsys):
 
 @pytest.mark.parametrize("endpoints", [["https://a.test", "http://b.test"], [], "https://a.test"])
 def test_a_folder_must_list_https_endpoints(capsys, endpoints):
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     Path("prod/root/client.json").write_text(json.dumps({"endpoints": endpoints, "namespace": ""}))
     with pytest.raises(UsageError, match="list of https"):
         coord.connect(Path("prod/root").absolute().as_uri())
 
 
 def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monkeypatch):
-    run(capsys, "cluster", "init", "prod", *MEMBERS)
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     before = files()
     monkeypatch.setattr(certificates, "_LIFETIME", certificates._CA_LIFETIME * 2)
-    assert run(capsys, "cluster", "renew", "prod")[0] == 0
+    assert run_cli(capsys, "cluster", "renew", "prod")[0] == 0
     changed = sorted(path for path, content in files().items() if content != before[path])
     assert changed == [Path("prod", name, "tls.crt") for name in ("a", "b", "c", "root")]
     old, new, ca = map(

@@ -9,32 +9,22 @@ from pathlib import Path
 import pytest
 
 from coord.cli import output
-from coord.cli.main import main
+from tests.support.cli import run_cli
 from tools.docs.commands import walk
 
 
-def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
-    """Exit code, standard output, standard error."""
-    with pytest.raises(SystemExit) as ended:
-        main(words)
-    written = capsys.readouterr()
-    code = ended.value.code
-    assert code is None or isinstance(code, int)
-    return code or 0, written.out, written.err
-
-
 def test_version_option(capsys):
-    assert run(capsys, "--version") == (0, f"coord {metadata.version('coord')}\n", "")
+    assert run_cli(capsys, "--version") == (0, f"coord {metadata.version('coord')}\n", "")
 
 
 def test_a_name_that_is_not_utf8_is_an_error(capsys):
-    code, _, err = run(capsys, "--endpoints", "http://127.0.0.1:1", "role", "add", "\udcff")
+    code, _, err = run_cli(capsys, "--endpoints", "http://127.0.0.1:1", "role", "add", "\udcff")
     assert code == 1
     assert "utf-8" in err
 
 
 def test_versions_as_json(capsys):
-    code, out, _ = run(capsys, "version", "-w", "json")
+    code, out, _ = run_cli(capsys, "version", "-w", "json")
     assert code == 0
     assert json.loads(out)["grpcio"] == metadata.version("grpcio")
 
@@ -49,14 +39,14 @@ def test_versions_as_json(capsys):
     ],
 )
 def test_invalid_values_exit_with_2(capsys, words):
-    code, out, err = run(capsys, *words)
+    code, out, err = run_cli(capsys, *words)
     assert code == 2
     assert out == ""
     assert err.splitlines()[-1].startswith("Error: ")
 
 
 def test_help_describes_each_command_in_a_complete_sentence(capsys):
-    code, out, _ = run(capsys, "--help")
+    code, out, _ = run_cli(capsys, "--help")
     assert code == 0
     assert "..." not in out.partition("Coordination:")[2]
     for path in walk():
@@ -64,7 +54,7 @@ def test_help_describes_each_command_in_a_complete_sentence(capsys):
 
 
 def test_unknown_server_flag_prints_two_lines(capsys):
-    code, _, err = run(capsys, "server", "--no-such-flag")
+    code, _, err = run_cli(capsys, "server", "--no-such-flag")
     assert code == 2
     assert err.splitlines() == [
         "flag provided but not defined: -no-such-flag",
@@ -86,7 +76,7 @@ def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
     monkeypatch.setenv("COORD_LOCAL", "false")
     for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
-    code, out, err = run(capsys, "ui", "--port", "0", "--no-browser")
+    code, out, err = run_cli(capsys, "ui", "--port", "0", "--no-browser")
     assert code == 1
     assert out == ""
     assert "set COORD_ENDPOINTS" in err
@@ -95,7 +85,7 @@ def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
 def test_shell_completion(capsys, monkeypatch):
     for name, value in {"_COORD_COMPLETE": "bash_complete", "COMP_WORDS": "coord queue pu", "COMP_CWORD": "2"}.items():
         monkeypatch.setenv(name, value)
-    assert sorted(run(capsys)[1].split()) == ["plain,purge", "plain,put"]
+    assert sorted(run_cli(capsys)[1].split()) == ["plain,purge", "plain,put"]
 
 
 @pytest.fixture
@@ -117,7 +107,7 @@ def local_directory(monkeypatch, tmp_path):
     ],
 )
 def test_commands_for_operators_do_not_choose_the_local_server(capsys, local_directory, line):
-    code, out, err = run(capsys, *line.split())
+    code, out, err = run_cli(capsys, *line.split())
     assert code != 0
     assert out == ""
     assert list(local_directory.parent.iterdir()) == []
@@ -137,6 +127,6 @@ def test_without_a_usable_home_directory_the_error_names_the_endpoints(capsys, m
     monkeypatch.delenv("COORD_LOCAL_DIR")
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setattr(Path, "home", find_home)
-    code, _, err = run(capsys, "get", "a", "--command-timeout=0.2")
+    code, _, err = run_cli(capsys, "get", "a", "--command-timeout=0.2")
     assert code != 0
     assert "COORD_ENDPOINTS" in err

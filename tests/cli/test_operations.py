@@ -26,8 +26,8 @@ from coord.cli.health_checks import health_check
 from coord.errors import CheckFailed
 from coord.server.run.embedded import EmbeddedServer
 from coord.server.transport import self_signed
-from tests.cli.test_main import run
 from tests.recipes.config.test_round_trip import JSON, MAPS
+from tests.support.cli import run_cli
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import PATIENCE, until
 
@@ -169,8 +169,8 @@ def test_jobs(cli, client):
 
 def test_the_status_of_a_cluster_fails_if_an_endpoint_belongs_to_another(capsys):
     with EmbeddedServer() as one, EmbeddedServer() as other:
-        assert run(capsys, "--endpoints", one.url, "status", "--cluster")[0] == 0
-        code, _, err = run(capsys, "--endpoints", f"{one.url},{other.url}", "status", "--cluster")
+        assert run_cli(capsys, "--endpoints", one.url, "status", "--cluster")[0] == 0
+        code, _, err = run_cli(capsys, "--endpoints", f"{one.url},{other.url}", "status", "--cluster")
     assert code == 1
     assert "different clusters" in err
 
@@ -186,13 +186,15 @@ def test_deleting_a_user_names_the_role_that_remains(capsys):
         client.auth.add_user("shop")
         client.auth.add_role("shop")
         client.auth.grant_role("shop", "shop")
-        code, _, err = run(capsys, "--endpoints", server.url, "user", "delete", "shop")
+        code, _, err = run_cli(capsys, "--endpoints", server.url, "user", "delete", "shop")
     assert code == 0
     assert "coord role delete shop" in err
 
 
 def test_doctor_without_a_server(capsys):
-    code, out, _ = run(capsys, "--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.1", "doctor", "-w", "json")
+    code, out, _ = run_cli(
+        capsys, "--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.1", "doctor", "-w", "json"
+    )
     assert code == 1
     assert [each["check"] for each in json.loads(out)["findings"]] == ["connectivity"]
 

@@ -12,8 +12,8 @@ import pytest
 
 import coord
 from coord.errors import PermissionDenied, SpaceExceeded
-from tests.cli.test_main import run
 from tests.style.sources import ROOT
+from tests.support.cli import run_cli
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow  # they start many servers
@@ -74,7 +74,7 @@ def test_member_update(fresh_server, capsys):
     url = fresh_server().endpoint
     with coord.connect(url, timeout=30) as client:
         words = ("member", "update", f"{client.members()[0].id:x}", "--peer-urls=http://127.0.0.1:1")
-        assert run(capsys, "--endpoints", url, *words)[0] == 0
+        assert run_cli(capsys, "--endpoints", url, *words)[0] == 0
         assert client.members()[0].peer_urls == ("http://127.0.0.1:1",)
 
 

@@ -16,10 +16,10 @@ from starlette.testclient import TestClient
 import coord
 from coord.console import Console, lock_index
 from coord.types import Access
-from tests.cli.test_main import run
 from tests.e2e.console.support import add_dead_job, contend
 from tests.e2e.console.test_http import hidden_fields, loaded, mounted
 from tests.support.authority import Authority
+from tests.support.cli import run_cli
 from tests.support.servers import ROOT, Port
 from tests.support.waiting import PATIENCE, until
 
@@ -144,8 +144,8 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
     assert all(port.startswith("127.0.0.1:") for port in service["ports"])
     (tmp_path / "token").write_text(TOKEN + "\n")
     words = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
-    assert "requires --token-file" in run(capsys, *words[:-1])[2]
-    assert "needs a cluster with users" in run(capsys, *words)[2]
+    assert "requires --token-file" in run_cli(capsys, *words[:-1])[2]
+    assert "needs a cluster with users" in run_cli(capsys, *words)[2]
     enable_users(store)
     with subprocess.Popen(
         [sys.executable, "-m", "coord", *words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

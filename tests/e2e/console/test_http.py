@@ -23,8 +23,8 @@ from coord.cli.ui import _open_browser
 from coord.console import Console
 from coord.console.commands import connection_options
 from coord.types import Access
-from tests.cli.test_main import run
 from tests.e2e.console.support import HTML, PAGES, add_dead_job, contend, hostile_data, sample_data, serve
+from tests.support.cli import run_cli
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
@@ -331,7 +331,7 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
 def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
     def run_command_of(action: str) -> None:
         shown = re.findall(r'data-copy="([^"]*)"', loaded(browser, f"actions/{action}"))[0]
-        assert run(capsys, *shlex.split(html.unescape(shown))[1:])[0] == 0, shown
+        assert run_cli(capsys, *shlex.split(html.unescape(shown))[1:])[0] == 0, shown
 
     with coord.connect(store.endpoints, namespace="-team a/") as team, mounted(store, namespace="-team a/") as browser:
         team.put("leased", lease=(lease := team.lease.grant(600).id))

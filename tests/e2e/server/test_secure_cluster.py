@@ -20,9 +20,9 @@ from coord._client.user_folder import UserFolder
 from coord.cli.main import app
 from coord.console import Console
 from coord.errors import PermissionDenied, UsageError
-from tests.cli.test_main import run
 from tests.e2e.client import test_documents, test_inheritance
 from tests.e2e.support.actors import Actor
+from tests.support.cli import run_cli
 from tests.support.etcdctl import etcdctl
 from tests.support.servers import command
 from tests.support.waiting import PATIENCE
@@ -88,7 +88,7 @@ def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
 
 def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def add(name: str, prefix: str) -> tuple[int, str]:
-        code, _, err = run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
+        code, _, err = run_cli(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
         return code, err
 
     with coord.connect((prod / "root").as_uri(), timeout=PATIENCE) as root:
@@ -105,7 +105,7 @@ def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys:
 
 def test_add_user_warns_of_an_overlap(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name, prefix, overlaps in (("middle", "x/y/", 0), ("inner", "x/y/z/", 1), ("outer", "x/", 2)):
-        code, _, err = run(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
+        code, _, err = run_cli(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
         assert code == 0, err
         assert err.count("overlaps") == overlaps, err
 
@@ -114,16 +114,16 @@ def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Pat
     copy = shutil.copytree(prod, tmp_path / "prod")
     add = (TIMEOUT, "cluster", "add-user", str(copy), "shop", "--prefix=shop/")
     monkeypatch.setenv("COORD_ENDPOINTS", "http://127.0.0.1:1")
-    assert run(capsys, *add)[0] == 0
+    assert run_cli(capsys, *add)[0] == 0
     reachable = json.loads((prod / "root/client.json").read_text())["endpoints"][0]
     (copy / "root/client.json").write_text(json.dumps({"endpoints": ["https://127.0.0.1:1"], "namespace": ""}))
-    assert run(capsys, *add, f"--endpoints={reachable}")[0] == 0
+    assert run_cli(capsys, *add, f"--endpoints={reachable}")[0] == 0
     assert reachable not in (copy / "shop/client.json").read_text()
 
 
 def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: str, tmp_path: Path, capsys) -> None:
     def cluster(verb: str, *words: str) -> tuple[int, str]:
-        code, _, err = run(capsys, TIMEOUT, "cluster", verb, str(copy), *words)
+        code, _, err = run_cli(capsys, TIMEOUT, "cluster", verb, str(copy), *words)
         return code, err
 
     def assert_refused(reason: str, *options: str) -> None:
@@ -156,8 +156,8 @@ def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture
     monkeypatch.setenv("COORD_ENDPOINTS", shop)
     for name in ("COORD_USER", "COORD_CACERT", "ETCDCTL_USER"):
         monkeypatch.setenv(name, "must be ignored")
-    assert run(capsys, TIMEOUT, "put", "pears", "7")[0] == 0
-    assert run(capsys, "--cacert=x", "get", "pears")[0] == 2
+    assert run_cli(capsys, TIMEOUT, "put", "pears", "7")[0] == 0
+    assert run_cli(capsys, "--cacert=x", "get", "pears")[0] == 2
     with coord.connect(timeout=PATIENCE) as client:
         assert client.user == "shop"
         assert client.namespace == b"shop/"
