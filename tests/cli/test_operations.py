@@ -40,7 +40,7 @@ def client(endpoint: str, prefix: bytes) -> Iterator[coord.Client]:
 
 @pytest.fixture
 def cli(capsys, endpoint: str, prefix: bytes):
-    return partial(run, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
+    return partial(run_cli, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
 
 
 @pytest.mark.no_process_keys("the process key adds a name to the row at an unknown time")

@@ -29,7 +29,7 @@ def shell_blocks(page: str, heading: str) -> list[list[str]]:
 
 def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
     url = fresh_server("--bcrypt-cost=4").endpoint
-    cli = partial(run, capsys, "--endpoints", url, "--namespace", "ignored/", "--command-timeout", "30s")
+    cli = partial(run_cli, capsys, "--endpoints", url, "--namespace", "ignored/", "--command-timeout", "30s")
     monkeypatch.setattr("sys.stdin", io.StringIO("root secret\nshop:secret\r\nchanged\n"))
     for heading in ("Enable authentication", "Add a user for an application"):
         for program, *words in shell_blocks("operations/authentication.md", heading):
@@ -56,7 +56,7 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
 
 def test_the_guide_on_a_full_quota(fresh_server, capsys):
     url = fresh_server("--quota-backend-bytes=4000000").endpoint
-    cli = partial(run, capsys, "--endpoints", url, "--command-timeout", "30s")
+    cli = partial(run_cli, capsys, "--endpoints", url, "--command-timeout", "30s")
     with coord.connect(url, timeout=30) as client:
         with pytest.raises(SpaceExceeded):
             until(lambda: not client.put("large", bytes(300_000)), "the quota is reached")
@@ -80,7 +80,7 @@ def test_member_update(fresh_server, capsys):
 
 @pytest.fixture
 def cli(capsys, endpoint: str, prefix: bytes):
-    return partial(run, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "30s")
+    return partial(run_cli, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "30s")
 
 
 def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, prefix):
