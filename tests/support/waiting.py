@@ -25,7 +25,7 @@ def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) ->
     return value
 
 
-def sooner_or_later(
+def retry_until_accepted(
     work: Callable[[], T],
     what: str = "it is done",
     *,
@@ -44,9 +44,9 @@ def sooner_or_later(
         threading.Event().wait(_POLL_SECONDS)
 
 
-def answered(work: Callable[[], T]) -> T:
+def retry_until_response(work: Callable[[], T]) -> T:
     """Retry a call whose timeout is shorter than an election until it gets a response, then return or raise that."""
-    return sooner_or_later(work, "an answer", refusals=(CallTimeout, Unavailable), seconds=PATIENCE)
+    return retry_until_accepted(work, "an answer", refusals=(CallTimeout, Unavailable), seconds=PATIENCE)
 
 
 def in_thread(work: Callable[[], Any]) -> Callable[[], Any]:

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 import pytest
 
 import coord
-from tests.e2e.support import actors
+from tests.e2e.support import subprocesses
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -37,9 +37,9 @@ def environment(endpoint: str, prefix: bytes) -> dict[str, str]:
     return {"COORD_ENDPOINTS": endpoint, "COORD_NAMESPACE": prefix.decode()}
 
 
-def run(environment: dict[str, str], *words: str) -> actors.Actor:
-    with actors.coord(*words, environment=environment) as command:
-        assert command.end(60) == 0, command.text
+def run(environment: dict[str, str], *words: str) -> subprocesses.Subprocess:
+    with subprocesses.coord(*words, environment=environment) as command:
+        assert command.wait_for_exit(60) == 0, command.text
         return command
 
 
@@ -47,7 +47,7 @@ def test_holders_and_tokens_equal_what_killed_processes_logged(
     client: coord.Client, environment: dict[str, str]
 ) -> None:
     with ExitStack() as stack:
-        workers = [stack.enter_context(actors.python(WORKER, environment=environment)) for _ in range(3)]
+        workers = [stack.enter_context(subprocesses.python(WORKER, environment=environment)) for _ in range(3)]
         for each in workers:
             each.wait_for("held", 60)
         for victim in random.sample(workers, len(workers)):
@@ -89,7 +89,7 @@ def test_the_start_of_the_history_is_printed_before_its_events(
 
 
 def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: dict[str, str]) -> None:
-    with actors.coord("history", "invoices", "--follow", environment=environment) as command:
+    with subprocesses.coord("history", "invoices", "--follow", environment=environment) as command:
         command.wait_for("No events.", 60)
         with client.lock("invoices"):
             pass
@@ -101,6 +101,6 @@ def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: d
 
 def test_a_range_that_ends_before_it_begins_is_refused(environment: dict[str, str]) -> None:
     """At 03:12, `--since 03:10 --until 03:15` ends yesterday, and "No events." would be wrong."""
-    with actors.coord("history", "--since=1h", "--until=2h", environment=environment) as command:
-        assert command.end(60) != 0
+    with subprocesses.coord("history", "--since=1h", "--until=2h", environment=environment) as command:
+        assert command.wait_for_exit(60) != 0
     assert "is before --since" in command.text

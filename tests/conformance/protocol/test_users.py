@@ -23,7 +23,7 @@ from tests.conformance.wire import Wire, refused
 from tests.conftest import make_server
 from tests.support.authority import Authority
 from tests.support.servers import Port
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 # They are slow because they start many servers.
 pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("newest_rules"), pytest.mark.slow]
@@ -190,7 +190,7 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
             coord.connect(url, tls=authority.tls("cert"), timeout=20) as client,
         ):
             server.start()
-            sooner_or_later(lambda: client.get("ready?"), refusals=(Unavailable, CallTimeout))
+            retry_until_accepted(lambda: client.get("ready?"), refusals=(Unavailable, CallTimeout))
             client.auth.add_user("root", "secret")
             client.auth.grant_role("root", "root")
             client.auth.add_user("cert")

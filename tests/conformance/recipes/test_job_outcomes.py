@@ -12,7 +12,7 @@ from coord.errors import JobFailed, JobLost, WaitTimeout
 from coord.types import Access
 from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, answered, in_thread, until
+from tests.support.waiting import PATIENCE, in_thread, retry_until_response, until
 
 
 @pytest.fixture(params=KINDS)
@@ -94,7 +94,7 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, f: AnyClient, en
     mail = client.queue("mail")
     job_id = mail.put("x", unique_key="only")
     with pytest.raises(WaitTimeout):
-        answered(lambda: outcome(f, job_id, timeout=0))
+        retry_until_response(lambda: outcome(f, job_id, timeout=0))
 
     def end_once_awaited() -> None:
         until(lambda: f.client._backend._hub._inboxes, "the job is watched")

@@ -10,7 +10,7 @@ import pytest
 
 import coord
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, answered, in_thread, until
+from tests.support.waiting import PATIENCE, in_thread, retry_until_response, until
 
 
 def wait_for_waiter(client: coord.Client, kind: str) -> None:
@@ -30,7 +30,7 @@ def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, othe
             assert job.item == expected
     producer.join(PATIENCE)
     with pytest.raises(coord.QueueEmpty):
-        answered(lambda: consumer.take(timeout=0.05))
+        retry_until_response(lambda: consumer.take(timeout=0.05))
 
 
 def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coord.Client) -> None:

@@ -8,14 +8,14 @@ import signal
 import pytest
 
 import coord as coord_client
-from tests.e2e.support.actors import Actor, coord
+from tests.e2e.support.subprocesses import Subprocess, coord
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
 
-def elect(server: ServerProcess, *words: str) -> Actor:
+def elect(server: ServerProcess, *words: str) -> Subprocess:
     return coord("--endpoints", server.endpoint, "elect", *words)
 
 
@@ -27,13 +27,13 @@ def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes
         with elect(server, name, "second", "--ttl", "3") as second:
             with coord_client.connect(server.endpoint) as client:
                 until(lambda: len(client.election(name).candidates()) == 2, "the second stands")
-            assert second.said("second") is None
+            assert second.printed_at("second") is None
             first.signal(signal.SIGTERM)
-            assert first.end() == 143, first.text
+            assert first.wait_for_exit() == 143, first.text
             second.wait_for("second")
             looking.wait_for("second")
             second.signal(signal.SIGINT)
-            second.end()
+            second.wait_for_exit()
         assert [line for _, line in looking.lines if not line.startswith(name)] == ["first", "second"]
 
 
@@ -42,12 +42,12 @@ def test_not_in_time_is_code_75_and_lost_is_76(server: ServerProcess, prefix: by
     with elect(server, name, "first", "--ttl", "2") as first:  # it renews its lease every second
         first.wait_for("first")
         with elect(server, name, "second", "--timeout", "0.2") as second:
-            assert second.end() == 75, second.text
+            assert second.wait_for_exit() == 75, second.text
         with coord_client.connect(server.endpoint) as client:
             leader = client.election(name).leader()
             assert leader is not None
             client.lease.revoke(leader.lease)
-        assert first.end() == 76, first.text
+        assert first.wait_for_exit() == 76, first.text
 
 
 def test_json_and_wrong_words(server: ServerProcess, prefix: bytes) -> None:
@@ -56,4 +56,4 @@ def test_json_and_wrong_words(server: ServerProcess, prefix: bytes) -> None:
         looking.wait_for("{")
         assert json.loads(looking.stdout.lines[0][1]) == {"kvs": [], "count": 0}
     with elect(server, "-l", name, "value") as wrong:
-        assert wrong.end() == 2
+        assert wrong.wait_for_exit() == 2

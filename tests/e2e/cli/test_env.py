@@ -11,7 +11,7 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.e2e.support.actors import coord as command
+from tests.e2e.support.subprocesses import coord as command
 from tests.support.servers import ServerProcess
 
 PRINTS = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
@@ -38,22 +38,22 @@ def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, 
     client.put("/app/db", "a key with keys below it")
     client.put("/app/secret", b"\xff")
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--", "sh", "-c", PRINTS)
-    with command(*words) as actor:
-        actor.wait_for(f"pid {actor.pid} postgres://db1")  # it has replaced the coord process
-        actor.signal(signal.SIGTERM)
-        assert actor.end() == 3, actor.text
+    with command(*words) as process:
+        process.wait_for(f"pid {process.pid} postgres://db1")  # it has replaced the coord process
+        process.signal(signal.SIGTERM)
+        assert process.wait_for_exit() == 3, process.text
 
 
 def test_it_restarts_a_command_when_a_key_changes(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
     client.put("/app/db/url", "db1")
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
-    with command(*words, "--", "sh", "-c", PRINTS) as actor:
-        actor.wait_for("db1")
+    with command(*words, "--", "sh", "-c", PRINTS) as process:
+        process.wait_for("db1")
         client.put("/app/db/url", "db2")
-        actor.wait_for("db2")
-        assert "ended" in actor.text
-        actor.signal(signal.SIGTERM)
-        assert actor.end() == 3, actor.text
+        process.wait_for("db2")
+        assert "ended" in process.text
+        process.signal(signal.SIGTERM)
+        assert process.wait_for_exit() == 3, process.text
 
 
 def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
@@ -61,20 +61,20 @@ def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
         with coord.connect(server.endpoint, timeout=20) as client:
             client.put("/app/db/url", "db1")
         words = ("--endpoints", server.endpoint, "env", "/app/", "--restart", "--")
-        with command(*words, "sh", "-c", 'echo "started [$DB_URL] [$LEVEL]"; exec sleep 600') as actor:
-            actor.wait_for("[db1] []")
+        with command(*words, "sh", "-c", 'echo "started [$DB_URL] [$LEVEL]"; exec sleep 600') as process:
+            process.wait_for("[db1] []")
             server.kill()
             server.lose_data()
             server.start()
-            actor.wait_for("has lost the configuration")
+            process.wait_for("has lost the configuration")
             with coord.connect(server.endpoint, timeout=20) as client:
                 client.put("/app/level", "info")
-                actor.wait_for("[db1] [info]")
+                process.wait_for("[db1] [info]")
                 client.put("/app/db/url", "db2")
-                actor.wait_for("[db2] [info]")
-                assert actor.text.count("started") == 3
+                process.wait_for("[db2] [info]")
+                assert process.text.count("started") == 3
                 client.delete("/app/", prefix=True)
-                actor.wait_for("[] []")
+                process.wait_for("[] []")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda each: each.name)
@@ -83,13 +83,13 @@ def test_a_signal_during_a_restart_ends_it(
 ) -> None:
     client.put("/app/db/url", "db1")
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
-    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as actor:
-        actor.wait_for("db1")
+    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
+        process.wait_for("db1")
         client.put("/app/db/url", "db2")
-        actor.wait_for("stopping")
-        actor.signal(number)
-        assert actor.end() == number, actor.text
-        assert "db2" not in actor.text
+        process.wait_for("stopping")
+        process.signal(number)
+        assert process.wait_for_exit() == number, process.text
+        assert "db2" not in process.text
 
 
 def test_a_change_does_not_signal_a_command_that_is_stopping(
@@ -97,17 +97,17 @@ def test_a_change_does_not_signal_a_command_that_is_stopping(
 ) -> None:
     client.put("/app/db/url", "db1")
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
-    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as actor:
-        actor.wait_for("db1")
-        actor.signal(signal.SIGTERM)
-        actor.wait_for("stopping")
+    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
+        process.wait_for("db1")
+        process.signal(signal.SIGTERM)
+        process.wait_for("stopping")
         client.put("/app/db/url", "db2")
         threading.Event().wait(0.5)  # time for a second SIGTERM, which many programs take as an order to abort
-        actor.signal(signal.SIGQUIT)
-        assert actor.end() == signal.SIGQUIT, actor.text
+        process.signal(signal.SIGQUIT)
+        assert process.wait_for_exit() == signal.SIGQUIT, process.text
 
 
 def test_a_command_that_does_not_exist(server: ServerProcess) -> None:
-    with command("--endpoints", server.endpoint, "env", "/app/", "--", "no-such-program") as actor:
-        assert actor.end() == 127
-    assert actor.text == "coord: cannot run no-such-program: No such file or directory"
+    with command("--endpoints", server.endpoint, "env", "/app/", "--", "no-such-program") as process:
+        assert process.wait_for_exit() == 127
+    assert process.text == "coord: cannot run no-such-program: No such file or directory"

@@ -19,7 +19,7 @@ from coord.cli.main import app
 from coord.cli.parsing import Command
 from coord.server.run.embedded import EmbeddedServer
 from tests.conftest import make_server
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import Port
 from tests.support.tutorial import free_cluster_port
 from tests.support.waiting import until
@@ -128,13 +128,13 @@ def test_the_example_works(name: str, url: str, tmp_path: Path, monkeypatch: pyt
         populate(client, name, stack)
         script = adapt(EXAMPLES[name], name, client, url)
         if name not in RUNS_UNTIL_INTERRUPTED:
-            shell = stack.enter_context(Actor("bash", "-ec", script, environment=environment))
-            assert shell.end(60) == (name in FAILS), shell.text
+            shell = stack.enter_context(Subprocess("bash", "-ec", script, environment=environment))
+            assert shell.wait_for_exit(60) == (name in FAILS), shell.text
             assert FAILS.get(name, "") in shell.text
             return
         expected, arguments = RUNS_UNTIL_INTERRUPTED[name]
         script = f"exec {script} {arguments.format(port=stack.enter_context(closing(Port())).number)}"
-        shell = stack.enter_context(Actor("bash", "-c", script, environment=environment))
+        shell = stack.enter_context(Subprocess("bash", "-c", script, environment=environment))
         shell.wait_for(expected, 60)
         shell.signal(signal.SIGINT)
-        assert shell.end(60) in (0, 130, -signal.SIGINT), shell.text
+        assert shell.wait_for_exit(60) in (0, 130, -signal.SIGINT), shell.text

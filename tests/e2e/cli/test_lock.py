@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import coord as coord_client
-from tests.e2e.support.actors import Actor, alive, coord, python
+from tests.e2e.support.subprocesses import Subprocess, alive, coord, python
 from tests.support.etcdctl import etcdctl as find_etcdctl
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.process
 SAY = str(Path(__file__).parents[1] / "support" / "say.py")
 
 
-def under_lock(server: ServerProcess, name: str, who: str, seconds: float, *options: str) -> Actor:
+def under_lock(server: ServerProcess, name: str, who: str, seconds: float, *options: str) -> Subprocess:
     words = ("--endpoints", server.endpoint, "lock", *options, name, "--", sys.executable, SAY, who, str(seconds))
     return coord(*words)
 
@@ -48,13 +48,13 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
         command = int(next(line for _, line in holder.stdout.lines if line.startswith("in a")).split()[2])
         with under_lock(server, name, "b", 0.1, "--ttl", "3") as waiter:
             time.sleep(0.5)
-            assert waiter.said("in b") is None
+            assert waiter.printed_at("in b") is None
             killed = time.monotonic()
             holder.kill()
             until(lambda: not alive(command), "the command dies too", 5)
             # The TTL, plus the server's half-second check interval, plus a margin for a loaded machine.
             assert waiter.wait_for("in b") - killed < 3 + 0.5 + 3
-            assert waiter.end() == 0
+            assert waiter.wait_for_exit() == 0
 
 
 def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, prefix: bytes, etcdctl: str) -> None:
@@ -62,7 +62,7 @@ def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, p
     environment = {"ETCDCTL_ENDPOINTS": server.target}
     with under_lock(server, name, "ours", 1.5) as ours:
         ours.wait_for("in ours")
-        with Actor(etcdctl, "lock", name, sys.executable, SAY, "theirs", "1.5", environment=environment) as theirs:
+        with Subprocess(etcdctl, "lock", name, sys.executable, SAY, "theirs", "1.5", environment=environment) as theirs:
             theirs.wait_for("in theirs")
             assert ours.wait_for("out ours") <= theirs.wait_for("in theirs") + 0.05
             with under_lock(server, name, "again", 0.1) as again:
@@ -82,9 +82,9 @@ def test_environment_and_exit_code_of_the_command(server: ServerProcess, prefix:
         "-c",
         "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 7",
     )
-    with coord(*words) as actor:
-        assert actor.end() == 7
-        key, fence = actor.stdout.text.split()
+    with coord(*words) as process:
+        assert process.wait_for_exit() == 7
+        key, fence = process.stdout.text.split()
         assert key.startswith(name + "/")
         assert int(fence) > 1
 
@@ -94,12 +94,12 @@ def test_exit_codes_of_a_busy_lock_and_of_a_missing_command(server: ServerProces
     with under_lock(server, name, "a", 30) as holder:
         holder.wait_for("in a")
         with under_lock(server, name, "b", 0, "--no-wait") as other:
-            assert other.end() == 75, other.text
+            assert other.wait_for_exit() == 75, other.text
         with under_lock(server, name, "c", 0, "--timeout", "0.3") as other:
-            assert other.end() == 75, other.text
+            assert other.wait_for_exit() == 75, other.text
             assert "it is held by MainThread" in other.text
-    with coord("--endpoints", server.endpoint, "lock", name + "2", "--", "no-such-command-anywhere") as actor:
-        assert actor.end() == 127
+    with coord("--endpoints", server.endpoint, "lock", name + "2", "--", "no-such-command-anywhere") as process:
+        assert process.wait_for_exit() == 127
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -110,12 +110,12 @@ def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess,
         with under_lock(server, name, "b", 0) as waiter:
             until(lambda: contenders(server, name) == 2, "two stand in line")
             waiter.signal(number)
-            assert waiter.end(10) in (130, 143)
+            assert waiter.wait_for_exit(10) in (130, 143)
         # If the key had been left behind, this process would wait for the dead one's lease to expire.
         with under_lock(server, name, "c", 0) as third:
             until(lambda: contenders(server, name) >= 2, "it stands in line")
             holder.signal(signal.SIGTERM)
-            holder.end(10)
+            holder.wait_for_exit(10)
             ended = time.monotonic()
             assert third.wait_for("in c") - ended < 5
 
@@ -131,7 +131,7 @@ def test_a_holder_that_was_suspended_too_long_ends_its_command(
         with under_lock(server, name, "b", 0.1, "--ttl", "2") as other:
             other.wait_for("in b")
         holder.signal(signal.SIGCONT)
-        assert holder.end() == 76, holder.text
+        assert holder.wait_for_exit() == 76, holder.text
         assert "lost" in holder.text
 
 
@@ -156,7 +156,7 @@ def test_the_command_is_ended_before_the_lease_expires(
         server.kill()
         # Its lease lives for four seconds after the last renewal, which was before the kill.
         until(lambda: not processes_under("gone"), "the command to be killed", 4 + 2)
-        assert holder.end(20) == 76, holder.text
+        assert holder.wait_for_exit(20) == 76, holder.text
         assert not holder.stderr.text.endswith("was lost: "), "the message lacks the cause of the loss"
         assert mark.exists(), "the command was not asked to end first"
 
@@ -170,7 +170,7 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
         holder.wait_for("ready")
         until(lambda: len(processes_under(name)) == 6, "the launcher, two shells and three others to run")
         holder.signal(number)
-        holder.end()
+        holder.wait_for_exit()
         if number == signal.SIGKILL:  # the children are orphaned in that case
             until(lambda: not processes_under(name), "the kernel and the launcher to end them", 5)
         assert not processes_under(name)
@@ -185,7 +185,7 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
     with python(launching, "sh", "-c", "sh -c 'trap \"\" TERM; echo pid $$; sleep 60; sleep 60' & wait") as launcher:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGTERM)
-        assert launcher.end(10) == 128 + signal.SIGTERM
+        assert launcher.wait_for_exit(10) == 128 + signal.SIGTERM
         assert not alive(int(launcher.stdout.text.split()[1]))
 
 
@@ -201,7 +201,7 @@ def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
     with python(launching, "sh", "-c", script) as launcher:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGINT)
-        assert launcher.end(10) == 3
+        assert launcher.wait_for_exit(10) == 3
         background = int(launcher.stdout.text.split()[1])
         assert alive(background)
         os.kill(background, signal.SIGKILL)
@@ -213,29 +213,29 @@ def test_job_control_in_a_terminal(server: ServerProcess, prefix: bytes) -> None
     if script is None or bash is None:
         pytest.skip("script or bash is missing: apt-get install bsdutils bash")
     name = prefix.decode() + "jobs"
-    with Actor(script, "-qec", f"{bash} --norc -i", "/dev/null", spoken_to=True) as shell:
+    with Subprocess(script, "-qec", f"{bash} --norc -i", "/dev/null", pipe_stdin=True) as shell:
         command = "sh -c 'while read word; do echo read-$word; done'"
-        shell.tell(f"{sys.executable} -m coord --endpoints {server.endpoint} lock {name} -- {command}")
+        shell.send_line(f"{sys.executable} -m coord --endpoints {server.endpoint} lock {name} -- {command}")
         until(lambda: processes_under(name), "the command to run")
-        shell.tell("one")
+        shell.send_line("one")
         shell.wait_for("read-one")
-        shell.tell("\x1a")
+        shell.send_line("\x1a")
         shell.wait_for("Stopped")
-        shell.tell("fg")
-        shell.tell("two")
+        shell.send_line("fg")
+        shell.send_line("two")
         shell.wait_for("read-two")
         shell.kill()  # as if the terminal was closed
         until(lambda: not processes_under(name), "all to be ended", 10)
 
 
 def test_help_and_invalid_commands() -> None:
-    with coord("lock", "--help") as actor:
-        assert actor.end() == 0
-        assert "ETCD_LOCK_KEY" in actor.text
-    with coord("lock") as actor:
-        assert actor.end() == 2
-    with coord("no-such-command") as actor:
-        assert actor.end() == 2
+    with coord("lock", "--help") as process:
+        assert process.wait_for_exit() == 0
+        assert "ETCD_LOCK_KEY" in process.text
+    with coord("lock") as process:
+        assert process.wait_for_exit() == 2
+    with coord("no-such-command") as process:
+        assert process.wait_for_exit() == 2
     assert os.environ.get("ETCD_LOCK_KEY") is None
 
 
@@ -246,19 +246,19 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
         with under_lock(server, one, "c", 0.0) as waits:
             until(lambda: contenders(server, one) == 2, "it stands in the queue")
             with coord("--endpoints", server.endpoint, "locks", prefix.decode()) as listed:
-                assert listed.end() == 0, listed.text
+                assert listed.wait_for_exit() == 0, listed.text
                 assert f"{one}  lock  holds" in listed.text
                 assert f"{one}  lock  waits" in listed.text
                 assert f"{two}  lock  holds  job-7 on {socket.gethostname()} (pid {os.getpid()})" in listed.text
                 assert "deadlock" not in listed.text
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
-                assert listed.end() == 0, listed.text
+                assert listed.wait_for_exit() == 0, listed.text
                 reported = json.loads(listed.stdout.lines[0][1])
                 assert [each["name"] for each in reported["locks"]] == [one, two]
                 assert [each["holds"] for each in reported["locks"][0]["contenders"]] == [True, False]
                 assert reported["cycles"] == []
             held[0].release()
-            assert waits.end() == 0, waits.text
+            assert waits.wait_for_exit() == 0, waits.text
         held[1].release()
 
 
@@ -284,8 +284,8 @@ def test_the_command_gets_a_single_signal_for_ctrl_c(server: ServerProcess, pref
     # Without exec, the user's shell remains the parent, and some shells exit with 130 however the command handles
     # Ctrl-C.
     words = f"exec {sys.executable} -m coord --endpoints {server.endpoint} lock {prefix.decode()}tty -- "
-    with Actor(script, "-qec", f"{words}{sys.executable} {program}", "/dev/null", spoken_to=True) as actor:
-        actor.wait_for("ready")
-        actor.tell("\x03")
-        actor.wait_for("interrupted 1")
-        assert actor.end() == 0, actor.text
+    with Subprocess(script, "-qec", f"{words}{sys.executable} {program}", "/dev/null", pipe_stdin=True) as process:
+        process.wait_for("ready")
+        process.send_line("\x03")
+        process.wait_for("interrupted 1")
+        assert process.wait_for_exit() == 0, process.text

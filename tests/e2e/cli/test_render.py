@@ -13,7 +13,7 @@ import coord
 from coord.cli.main import main
 from coord.cli.render import Files, Store, load
 from tests.support.servers import ROOT
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 INSTANCES = "{% for each in instances('orders') %}{{ each.address }} {% endfor %}"
 
@@ -94,7 +94,7 @@ def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_p
         file.wait_for("bad\n")
     assert file.path.read_text() == "good\n"
     client.put("/app/level", "better")
-    sooner_or_later(lambda: file.wait_for("better\n"), refusals=(RuntimeError,))
+    retry_until_accepted(lambda: file.wait_for("better\n"), refusals=(RuntimeError,))
     assert (tmp_path / "reloaded").read_text() == "good\nbetter\n"
     assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "reloaded", "template"]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support.actors import coord
+from tests.e2e.support.subprocesses import coord
 from tests.support.tutorial import free_cluster_port
 
 pytestmark = pytest.mark.process
@@ -27,18 +27,18 @@ pytestmark = pytest.mark.process
     ids=" ".join,
 )
 def test_failed_connections_are_reported(words: tuple[str, ...]) -> None:
-    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.5", *words) as actor:
-        assert actor.end() == 1, actor.text
-        assert actor.text.startswith("Error: ")
-        assert actor.text.endswith("cannot connect: Connection refused (127.0.0.1:1)")
-        assert len(actor.lines) == 1
+    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.5", *words) as process:
+        assert process.wait_for_exit() == 1, process.text
+        assert process.text.startswith("Error: ")
+        assert process.text.endswith("cannot connect: Connection refused (127.0.0.1:1)")
+        assert len(process.lines) == 1
 
 
 def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with coord("cluster", "start", "--data-dir", str(tmp_path / "file" / "data")) as actor:
-        assert actor.end() == 1
-        assert actor.text == f"Error: [Errno 20] Not a directory: '{tmp_path}/file/data'"
+    with coord("cluster", "start", "--data-dir", str(tmp_path / "file" / "data")) as process:
+        assert process.wait_for_exit() == 1
+        assert process.text == f"Error: [Errno 20] Not a directory: '{tmp_path}/file/data'"
 
 
 @pytest.mark.parametrize(
@@ -53,24 +53,24 @@ def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> N
     ],
 )
 def test_invalid_arguments_are_refused(words: tuple[str, ...], reported: str) -> None:
-    with coord("--endpoints", "http://127.0.0.1:1", *words) as actor:
-        assert actor.end() == 2, actor.text
-        assert reported in " ".join(actor.text.split())
-        assert "Traceback" not in actor.text
+    with coord("--endpoints", "http://127.0.0.1:1", *words) as process:
+        assert process.wait_for_exit() == 2, process.text
+        assert reported in " ".join(process.text.split())
+        assert "Traceback" not in process.text
 
 
 def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
     with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout=500ms", "--cacert", "ca.pem", "get", "a") as it:
-        assert it.end() == 1
+        assert it.wait_for_exit() == 1
         assert "Connection refused" in it.text
     with coord("--endpoints", "127.0.0.1:1", "--cacert", "none.pem", "get", "a") as it:
-        assert it.end() == 2
+        assert it.wait_for_exit() == 2
         assert "cannot read 'none.pem'" in it.text
 
 
 def test_cluster_start_reports_members_that_die() -> None:
-    with coord("cluster", "start", "--size", "1", "--port", str(free_cluster_port())) as actor:
-        actor.wait_for("export COORD_ENDPOINTS", 60)
-        os.kill(int(actor.stdout.lines[1][1].split()[-1]), signal.SIGKILL)
-        assert actor.end() == 1
-        assert "member m0 was killed by signal 9" in actor.text
+    with coord("cluster", "start", "--size", "1", "--port", str(free_cluster_port())) as process:
+        process.wait_for("export COORD_ENDPOINTS", 60)
+        os.kill(int(process.stdout.lines[1][1].split()[-1]), signal.SIGKILL)
+        assert process.wait_for_exit() == 1
+        assert "member m0 was killed by signal 9" in process.text

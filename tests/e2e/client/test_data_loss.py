@@ -14,7 +14,7 @@ import pytest
 import coord
 from coord.errors import ClosedError
 from coord.testing.server import FaultyServer
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import running
 from tests.support.waiting import in_thread, until
 
@@ -109,7 +109,7 @@ def test_a_lease_that_a_restart_renews_does_not_prove_its_holder_alive() -> None
         "import coord, sys, time\nwith coord.connect(sys.argv[1]).unique('sync', ttl=5): print('held'); time.sleep(60)"
     )
     with FaultyServer() as server, coord.connect(server.url, timeout=20) as client:
-        with Actor(sys.executable, "-uc", hold, server.url) as holder:
+        with Subprocess(sys.executable, "-uc", hold, server.url) as holder:
             holder.wait_for("held")
             holder.kill()
         (lease,) = client.lease.list()

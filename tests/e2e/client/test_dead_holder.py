@@ -16,8 +16,8 @@ import pytest
 import coord
 from coord._client.local_server import LocalServer
 from coord.errors import LeaseNotFound
-from tests.e2e.support import actors
-from tests.e2e.support.actors import Actor, alive, python
+from tests.e2e.support import subprocesses
+from tests.e2e.support.subprocesses import Subprocess, alive, python
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.process, pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")]
@@ -34,7 +34,7 @@ time.sleep(600)
 """
 
 
-def holder(*url: str, before: str = "", after: str = "", ttl: int = 600) -> Actor:
+def holder(*url: str, before: str = "", after: str = "", ttl: int = 600) -> Subprocess:
     return python(HOLDER.format(before=before, after=after, ttl=ttl), *url)
 
 
@@ -47,7 +47,7 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalServer]:
         patch.delenv("ETCDCTL_ENDPOINTS", raising=False)
         server = LocalServer()
         with python("import coord; coord.connect(timeout=30).get('start')") as starter:
-            assert starter.end() == 0, starter.text
+            assert starter.wait_for_exit() == 0, starter.text
         yield server
         server.stop()
 
@@ -195,7 +195,7 @@ def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.
 
 def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coord.Client) -> None:
     command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
-    with actors.coord("lock", "lock", "--", *command) as process:
+    with subprocesses.coord("lock", "lock", "--", *command) as process:
         process.wait_for("running")
         supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
         try:
@@ -211,7 +211,7 @@ def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coor
 @pytest.mark.parametrize("supervisor_dies", [False, True])
 def test_the_lock_of_a_command_is_not_free_before_it_has_stopped(client: coord.Client, supervisor_dies: bool) -> None:
     command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
-    with actors.coord("lock", "lock", "--ttl", "600", "--", *command) as process:
+    with subprocesses.coord("lock", "lock", "--ttl", "600", "--", *command) as process:
         process.wait_for("running")
         supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
         try:

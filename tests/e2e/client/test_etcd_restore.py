@@ -15,7 +15,7 @@ from coord.errors import LeaseLost
 from tests.conftest import make_server
 from tests.support import golang
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, answered, until
+from tests.support.waiting import PATIENCE, retry_until_response, until
 
 pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
 
@@ -122,5 +122,5 @@ def test_a_restored_receipt_does_not_confirm_a_later_write(etcd: ServerProcess) 
         assert write() == (2, 2)
         restore(etcd)
         etcd.start()
-        answered(lambda: client.get("key"))
+        retry_until_response(lambda: client.get("key"))
         assert write() == (2, 2)

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import coord
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE
 
@@ -34,16 +34,16 @@ with coord.connect(url) as client:
 
 def test_a_holder_that_wakes_up_too_late_writes_nothing(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "stock"
-    with Actor(sys.executable, "-c", HOLDER, server.endpoint, name, spoken_to=True) as holder:
+    with Subprocess(sys.executable, "-c", HOLDER, server.endpoint, name, pipe_stdin=True) as holder:
         holder.wait_for("held")
         holder.signal(signal.SIGSTOP)
         with coord.connect(server.endpoint) as client, client.lock(name, timeout=PATIENCE) as held:
             held.put(name + "/data", "new")
-            holder.tell("go on")
+            holder.send_line("go on")
             holder.signal(signal.SIGCONT)
-            assert holder.end() == 0, holder.text
+            assert holder.wait_for_exit() == 0, holder.text
             found = client.get(name + "/data")
         assert found is not None
         assert found.text == "new"
-        assert holder.said("refused here: ")
-        assert holder.said("done there: False")
+        assert holder.printed_at("refused here: ")
+        assert holder.printed_at("done there: False")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests.e2e.support.actors import Actor, python
+from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support import golang
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
@@ -32,7 +32,7 @@ with coord.connect(endpoint, timeout=20) as client:
 print("done")
 """
 
-Peer = Callable[..., Actor]
+Peer = Callable[..., Subprocess]
 
 
 @pytest.fixture(scope="session")
@@ -48,8 +48,8 @@ def program() -> Path:
 def peer(program: Path, server: ServerProcess) -> Iterator[Peer]:
     with ExitStack() as stack:
 
-        def start(kind: str, name: str, *words: str) -> Actor:
-            return stack.enter_context(Actor(str(program), kind, server.endpoint, name, *words, spoken_to=True))
+        def start(kind: str, name: str, *words: str) -> Subprocess:
+            return stack.enter_context(Subprocess(str(program), kind, server.endpoint, name, *words, pipe_stdin=True))
 
         yield start
 
@@ -75,7 +75,7 @@ def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -
     assert client.lock(name).acquire(blocking=False) is False
     (seen,) = client.lock(name).contenders()
     assert f"have {seen.key.decode()} " in holder.text
-    holder.tell("go")
+    holder.send_line("go")
     with client.lock(name, timeout=30) as held:
         assert held.fence > seen.create_revision
 
@@ -83,14 +83,14 @@ def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -
 def test_they_count_together_and_nothing_is_lost(
     client: coord.Client, peer: Peer, server: ServerProcess, name: str
 ) -> None:
-    actors = [peer("mutex", name, str(ROUNDS)) for _ in range(2)]
+    processes = [peer("mutex", name, str(ROUNDS)) for _ in range(2)]
     with ExitStack() as stack:
-        actors += [stack.enter_context(python(COUNTING, server.endpoint, name, str(ROUNDS))) for _ in range(2)]
-        for actor in actors:
-            assert actor.end(120) == 0, actor.text
+        processes += [stack.enter_context(python(COUNTING, server.endpoint, name, str(ROUNDS))) for _ in range(2)]
+        for process in processes:
+            assert process.wait_for_exit(120) == 0, process.text
     counted = client.get(name + ".counter")
     assert counted is not None
-    assert int(counted.text) == ROUNDS * len(actors)
+    assert int(counted.text) == ROUNDS * len(processes)
     assert _contenders(client, name) == 0
 
 
@@ -103,15 +103,15 @@ def test_go_waits_for_our_leader_and_follows_whom_we_follow(client: coord.Client
         observer.wait_for("leader ours, busy")
         waiting = peer("election", name)
         until(lambda: len(election.candidates()) == 2, "two stand")
-        assert waiting.said("have") is None
+        assert waiting.printed_at("have") is None
         leader.check()
     waiting.wait_for("have")
     observer.wait_for("leader go")
     found = election.leader()
     assert found is not None
     assert f"have {found.key.decode()} {found.term}" in waiting.text
-    waiting.tell("go")
-    assert waiting.end() == 0, waiting.text
+    waiting.send_line("go")
+    assert waiting.wait_for_exit() == 0, waiting.text
     assert election.leader() is None
 
 
@@ -122,8 +122,8 @@ def test_gos_grpc_resolves_what_ours_registers(client: coord.Client, peer: Peer,
         with client.register(name, "10.0.0.2:80", layout="go"):
             resolver.wait_for(", 10.0.0.2:80]")
     resolver.wait_for("resolved []")
-    resolver.tell("go")
-    assert resolver.end() == 0, resolver.text
+    resolver.send_line("go")
+    assert resolver.wait_for_exit() == 0, resolver.text
 
 
 def test_go_does_not_call_who_fails_its_check(client: coord.Client, peer: Peer, name: str) -> None:
@@ -151,5 +151,5 @@ def test_we_find_what_go_registers(client: coord.Client, peer: Peer, name: str) 
         assert instance.id == "10.0.0.9:80"
         assert instance.metadata == {"zone": "a<b", "weight": "3"}
         assert client.instances(name, layout="go") == (instance,)
-        endpoint.tell("go")
+        endpoint.send_line("go")
         until(lambda: not view.instances, "it is gone")

@@ -14,7 +14,7 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.e2e.support.actors import Actor, alive
+from tests.e2e.support.subprocesses import Subprocess, alive
 from tests.support.servers import Port
 from tests.support.waiting import until
 
@@ -78,7 +78,7 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
         words = ("-m", "gunicorn", "--preload", "--workers=2", f"--bind=127.0.0.1:{port.number}", f"--chdir={tmp_path}")
         environment = {"COORD_ENDPOINTS": server.endpoint, "COORD_LOCAL": ""}
         with (
-            Actor(sys.executable, *words, "web:application", environment=environment) as master,
+            Subprocess(sys.executable, *words, "web:application", environment=environment) as master,
             coord.connect(server.endpoint, timeout=20) as client,
         ):
             until(lambda: "Booting worker" in master.text, "the workers are there")
@@ -95,6 +95,6 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
             assert client.lock("master").holder() == lock
             assert client.instances("web") == (instance,)
             master.signal(signal.SIGTERM)
-            assert master.end(30) == 0, master.text
+            assert master.wait_for_exit(30) == 0, master.text
             assert client.lease.list() == ()
         port.close()

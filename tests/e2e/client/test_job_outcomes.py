@@ -14,7 +14,7 @@ from coord.errors import JobFailed
 from tests.conftest import make_server
 from tests.e2e.server.test_upgrade import RELEASES, extract
 from tests.support.servers import ETCD, leader_of, running_cluster
-from tests.support.waiting import PATIENCE, in_thread, sooner_or_later, until
+from tests.support.waiting import PATIENCE, in_thread, retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -79,7 +79,7 @@ def test_a_wait_survives_a_change_of_leader(server_name: str) -> None:
             until(lambda: len(client._backend._hub._inboxes) >= 4, "both jobs are watched")
 
             leader.kill()
-            sooner_or_later(lambda: client.put("probe", ""), "there is a new leader")
+            retry_until_accepted(lambda: client.put("probe", ""), "there is a new leader")
             mail.take().ack()
             assert mail.cancel(cancelled)
 

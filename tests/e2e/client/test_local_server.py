@@ -22,7 +22,7 @@ import coord
 import coord.aio
 from coord._client.local_server import LocalServer, default_directory
 from coord.errors import CallTimeout, LocalServerError, NotConfigured, OutcomeUnknown, Unavailable
-from tests.e2e.support.actors import Actor, alive, python
+from tests.e2e.support.subprocesses import Subprocess, alive, python
 from tests.support.waiting import PATIENCE, in_thread, until
 
 pytestmark = pytest.mark.process
@@ -73,10 +73,10 @@ def pid_of(server: LocalServer) -> int:
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
 def test_twenty_processes_started_together_share_one_server(local: LocalServer) -> None:
     program = "import os; os.nice(8)" + PUT  # their imports would starve the tests that run beside this one
-    actors = [python(program, f"key-{number:02}") for number in range(20)]
-    for actor in actors:
-        with actor:
-            assert actor.end(120) == 0, actor.text
+    processes = [python(program, f"key-{number:02}") for number in range(20)]
+    for process in processes:
+        with process:
+            assert process.wait_for_exit(120) == 0, process.text
     with coord.connect() as client:
         assert client.range("key-", prefix=True).count == 20
         # All puts share one history; a second server would have its own.
@@ -129,7 +129,7 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
         assert holder.running, holder.text
         with python(HOLD) as waiter:
             time.sleep(1.0)
-            assert waiter.said("fence") is None, "two holders at once"
+            assert waiter.printed_at("fence") is None, "two holders at once"
             holder.signal(signal.SIGKILL)
             waiter.wait_for("fence", 30)
 
@@ -192,9 +192,9 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
 def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, local: LocalServer) -> None:
     code = "import coord._client.local_server as module; module._container = str\nimport coord\nfor _ in range(2):\n"
     code += "    with coord.connect_as_default() as client: client.get('a', timeout=25)\n"
-    with Actor(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as actor:
-        assert actor.end() == 0, actor.text
-        assert re.findall(r"(\S+) LocalServerNotice", actor.text) == ([] if allowed else ["<string>:4:"])
+    with Subprocess(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as process:
+        assert process.wait_for_exit() == 0, process.text
+        assert re.findall(r"(\S+) LocalServerNotice", process.text) == ([] if allowed else ["<string>:4:"])
 
 
 @pytest.mark.parametrize(
@@ -334,7 +334,7 @@ def test_stop_does_not_kill_a_process_that_reuses_an_old_process_id(local: Local
         with python(TAKE, str(local.directory)) as starting:
             starting.wait_for("taken")
             assert local.stop() is True
-            assert starting.end() == -signal.SIGTERM
+            assert starting.wait_for_exit() == -signal.SIGTERM
         assert anybody.running
 
 
@@ -342,8 +342,8 @@ def test_modules_next_to_the_script_do_not_shadow_those_of_the_server(local: Loc
     (tmp_path / "resource.py").write_text("raise SystemExit('this is no part of the server')")
     script = tmp_path / "main.py"
     script.write_text("import coord\nwith coord.connect(timeout=30) as client:\n    client.put('a', 'x')\n")
-    with Actor(sys.executable, "-W", "ignore", str(script)) as actor:
-        assert actor.end(60) == 0, actor.text
+    with Subprocess(sys.executable, "-W", "ignore", str(script)) as process:
+        assert process.wait_for_exit(60) == 0, process.text
 
 
 def test_stop_works_after_a_change_of_the_host_name(local: LocalServer) -> None:

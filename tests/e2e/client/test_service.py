@@ -8,8 +8,8 @@ import sys
 import pytest
 
 import coord
-from tests.e2e.support.actors import coord as command
-from tests.e2e.support.actors import python
+from tests.e2e.support.subprocesses import coord as command
+from tests.e2e.support.subprocesses import python
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -47,11 +47,11 @@ def test_a_signal_ends_it_in_order(
     server: ServerProcess, prefix: bytes, program: str, ending: signal.Signals, code: int
 ) -> None:
     service = f"orders {prefix.decode()} {ending} {hash(program)}"
-    with coord.connect(server.endpoint, timeout=20) as client, python(program, server.endpoint, service) as actor:
-        actor.wait_for("serving")
+    with coord.connect(server.endpoint, timeout=20) as client, python(program, server.endpoint, service) as process:
+        process.wait_for("serving")
         until(lambda: len(client.instances(service)) == 1, "it is registered")
-        actor.signal(ending)
-        assert actor.end() == code, actor.text
+        process.signal(ending)
+        assert process.wait_for_exit() == code, process.text
         assert client.instances(service) == ()
 
 
@@ -60,10 +60,10 @@ def test_the_register_command_takes_its_instance_out(
     server: ServerProcess, prefix: bytes, ending: signal.Signals
 ) -> None:
     service = f"{prefix.decode()} {ending}"
-    with command("--endpoints", server.endpoint, "register", service, "10.0.0.7:80", "--ttl", "60") as actor:
-        actor.wait_for("registered")
-        actor.signal(ending)
-        assert actor.end() == 0, actor.text
+    with command("--endpoints", server.endpoint, "register", service, "10.0.0.7:80", "--ttl", "60") as process:
+        process.wait_for("registered")
+        process.signal(ending)
+        assert process.wait_for_exit() == 0, process.text
     with coord.connect(server.endpoint, timeout=20) as client:
         assert client.instances(service) == ()
 
@@ -85,18 +85,18 @@ with coord.connect(endpoint, timeout=20) as client:
 
 def test_an_instance_is_taken_out_before_its_command_is_reported_to_end(server: ServerProcess, prefix: bytes) -> None:
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
-    with command("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--", *program) as actor:
-        actor.wait_for("serving 1")
-        actor.signal(signal.SIGTERM)
-        assert actor.end() == 7, actor.text
-        assert actor.said("ending 0"), actor.text
+    with command("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--", *program) as process:
+        process.wait_for("serving 1")
+        process.signal(signal.SIGTERM)
+        assert process.wait_for_exit() == 7, process.text
+        assert process.printed_at("ending 0"), process.text
 
 
 def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, prefix: bytes) -> None:
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     words = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
-    with command(*words, "--", *program) as actor, coord.connect(server.endpoint, timeout=20) as client:
-        actor.wait_for("serving 1")
-        actor.signal(signal.SIGTERM)
+    with command(*words, "--", *program) as process, coord.connect(server.endpoint, timeout=20) as client:
+        process.wait_for("serving 1")
+        process.signal(signal.SIGTERM)
         until(lambda: client.instances(prefix.decode()) == (), "it is deregistered")
-        assert not actor.said("ending")
+        assert not process.printed_at("ending")

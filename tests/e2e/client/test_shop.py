@@ -13,7 +13,7 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT, Port
 from tests.support.waiting import until
 
@@ -31,7 +31,7 @@ def test_the_programs_of_the_shop_work_together() -> None:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"COORD_ENDPOINTS": server.endpoint, "PATH": path}
         start = f"cd '{ROOT}/examples/shop' && exec honcho start --port {port.number} web worker helper scheduler"
-        with Actor("sh", "-c", start, environment=environment) as shop:
+        with Subprocess("sh", "-c", start, environment=environment) as shop:
             until(lambda: client.instances("shop") or not shop.running, "the web service is registered", 60)
             assert order(port.number, "apples") == "order 1: apples for 100\n", shop.text
             shop.wait_for("packed order 1: apples")
@@ -39,5 +39,5 @@ def test_the_programs_of_the_shop_work_together() -> None:
             until(lambda: "for 90" in order(port.number, "pears"), "the discount applies")
             shop.wait_for("sold ")
             shop.signal(signal.SIGINT)
-            shop.end()
+            shop.wait_for_exit()
             assert client.instances("shop") == ()

@@ -161,20 +161,20 @@ class Actors:
 async def use_client(url: str, seed: str, size: int) -> None:
     async with Block(connect(url)) as client:
         keepers.append(client._backend.keeper)
-        actors = Actors(client, seed)
+        processes = Actors(client, seed)
         async with (
-            Block(client.register("web", f"127.0.0.1:{size}")) as actors.registration,
-            Block(client.discover("web")) as actors.view,
+            Block(client.register("web", f"127.0.0.1:{size}")) as processes.registration,
+            Block(client.discover("web")) as processes.view,
         ):
-            worker = actors.queue.consume(callback(handle), concurrency=2).start()
+            worker = processes.queue.consume(callback(handle), concurrency=2).start()
             for number in range(20):  # a dict that is mostly holes is copied in a safer way
                 await done(client.lock(f"kept{size}-{number}", ttl=600, max_hold=600).acquire())
             if on_loop():
-                await asyncio.gather(*(actors.act() for _ in range(size)))
+                await asyncio.gather(*(processes.act() for _ in range(size)))
             else:
-                for thread in [start(run_blocking, actors.act()) for _ in range(size)]:
+                for thread in [start(run_blocking, processes.act()) for _ in range(size)]:
                     thread.join()
-            await done(actors.queue.join(PATIENCE))
+            await done(processes.queue.join(PATIENCE))
             assert worker.running
         with coord.connect(url) as judge:  # while the client is open, so that its leases still exist
             names = (b"a/", b"free", b"permits/", b"leader/")

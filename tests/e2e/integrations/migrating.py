@@ -11,11 +11,11 @@ from collections.abc import Callable
 from contextlib import ExitStack
 
 import coord
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-Start = Callable[[], Actor]
+Start = Callable[[], Subprocess]
 
 
 def _wait_for_replicas(lock: coord.Lock, number: int) -> None:
@@ -26,24 +26,24 @@ def one_migrates(start: Start, lock: coord.Lock, server: ServerProcess, number: 
     with ExitStack() as stack:
         replicas = [stack.enter_context(start()) for _ in range(number)]
         _wait_for_replicas(lock, number)
-        until(lambda: any(each.said("migrating") for each in replicas), "a replica migrates")
-        next(each for each in replicas if each.said("migrating")).tell("go on")
-        assert [each.end() for each in replicas] == [0] * number
+        until(lambda: any(each.printed_at("migrating") for each in replicas), "a replica migrates")
+        next(each for each in replicas if each.printed_at("migrating")).send_line("go on")
+        assert [each.wait_for_exit() for each in replicas] == [0] * number
         assert sum(each.text.count("migrating") for each in replicas) == 1
     server.kill()  # from now on, the lock cannot be acquired
     with start() as restarted:
-        assert restarted.end() == 0
+        assert restarted.wait_for_exit() == 0
 
 
 def killed_while_migrating(start: Start, lock: coord.Lock) -> None:
     with start() as first, start() as second:
         _wait_for_replicas(lock, 2)
-        until(lambda: first.said("migrating") or second.said("migrating"), "a replica migrates")
-        holder, other = (first, second) if first.said("migrating") else (second, first)
+        until(lambda: first.printed_at("migrating") or second.printed_at("migrating"), "a replica migrates")
+        holder, other = (first, second) if first.printed_at("migrating") else (second, first)
         holder.kill()
         other.wait_for("migrating")
-        other.tell("go on")
-        assert other.end() == 0
+        other.send_line("go on")
+        assert other.wait_for_exit() == 0
 
 
 def server_killed_while_migrating(start: Start, lock: coord.Lock, server: ServerProcess) -> None:
@@ -52,18 +52,18 @@ def server_killed_while_migrating(start: Start, lock: coord.Lock, server: Server
         with start() as second:
             _wait_for_replicas(lock, 2)
             server.crash()
-            first.tell("go on")
-            assert first.end() == second.end() == 0
-            assert not second.said("migrating")
+            first.send_line("go on")
+            assert first.wait_for_exit() == second.wait_for_exit() == 0
+            assert not second.printed_at("migrating")
 
 
 def stopped_while_migrating(start: Start, client: coord.Client) -> None:
     with start() as first:
         first.wait_for("migrating")
         first.signal(signal.SIGTERM)
-        assert first.end() == 128 + signal.SIGTERM
+        assert first.wait_for_exit() == 128 + signal.SIGTERM
     assert not client.lease.list()
     with start() as second:
         second.wait_for("migrating")
-        second.tell("go on")
-        assert second.end() == 0
+        second.send_line("go on")
+        assert second.wait_for_exit() == 0

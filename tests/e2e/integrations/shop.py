@@ -10,7 +10,7 @@ from typing import Self
 
 import coord
 from tests.conftest import make_server
-from tests.e2e.support.actors import Actor, python
+from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support.servers import Port
 from tests.support.waiting import until
 
@@ -50,7 +50,7 @@ class Shop:
     def __init__(self, program: str) -> None:
         self._program = program
         self._stack = ExitStack()
-        self._instances: dict[int, Actor] = {}
+        self._instances: dict[int, Subprocess] = {}
 
     def __enter__(self) -> Self:
         self.server = self._stack.enter_context(make_server("bundled")).start()
@@ -70,13 +70,13 @@ class Shop:
         """Kill an instance while it serves a request. No test can use all instances afterwards."""
         process = next(iter(self._instances.values()))
         process.signal(signal.SIGUSR1)
-        assert process.end() == -signal.SIGKILL
+        assert process.wait_for_exit() == -signal.SIGKILL
 
     def restart_all(self) -> None:
         """Restart the instances one at a time, as in a rolling deployment."""
         for port, process in list(self._instances.items()):
             process.signal(signal.SIGTERM)
-            assert process.end() in (0, -signal.SIGTERM, 128 + signal.SIGTERM), process.text
+            assert process.wait_for_exit() in (0, -signal.SIGTERM, 128 + signal.SIGTERM), process.text
             assert not self._registered(port)
             self._start(port)
 

@@ -13,7 +13,7 @@ from alembic.config import Config
 
 import coord
 from tests.e2e.integrations import migrating
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -52,10 +52,10 @@ def settings(database: str, tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def replica(endpoint: str, settings: str) -> partial[Actor]:
+def replica(endpoint: str, settings: str) -> partial[Subprocess]:
     """A command that migrates the database. The caller appends the lock's TTL."""
     words = (sys.executable, "-c", PROGRAM, settings)
-    return partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
+    return partial(Subprocess, *words, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
 
 
 @pytest.fixture
@@ -63,17 +63,17 @@ def lock(client: coord.Client, database: str) -> coord.Lock:
     return client.lock(f"migrations/127.0.0.1/{database.rpartition('/')[2]}")
 
 
-def test_works(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
+def test_works(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """Ten processes start on an empty PostgreSQL: one migrates, all succeed. A restart needs no coord server."""
     migrating.one_migrates(partial(replica, "2"), lock, server, 10)
 
 
-def test_holder_killed(replica: partial[Actor], lock: coord.Lock) -> None:
+def test_holder_killed(replica: partial[Subprocess], lock: coord.Lock) -> None:
     """A process is killed while it migrates, and the next one migrates instead."""
     migrating.killed_while_migrating(partial(replica, "2"), lock)
 
 
-def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
+def test_server_restarted(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """The coord server is killed and restarted during a migration, and no other process migrates."""
     migrating.server_killed_while_migrating(partial(replica, "30"), lock, server)
 
@@ -81,11 +81,13 @@ def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: Ser
 def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> None:
     """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
     words = (sys.executable, "-m", "coord.integrations.alembic", settings)
-    start = partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
+    start = partial(Subprocess, *words, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
     migrating.stopped_while_migrating(start, client)
 
 
-def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(replica: partial[Actor], lock: coord.Lock) -> None:
+def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(
+    replica: partial[Subprocess], lock: coord.Lock
+) -> None:
     with replica("2") as first:
         first.wait_for("migrating")
         with replica("30") as second:
@@ -93,9 +95,9 @@ def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(replica: pa
             first.signal(signal.SIGSTOP)
             until(lambda: len(lock.contenders()) == 1, "it has the lock")
             first.signal(signal.SIGCONT)
-            first.tell("go on")
-            assert first.end() == 1
+            first.send_line("go on")
+            assert first.wait_for_exit() == 1
             assert "LockLost" in first.text
             second.wait_for("migrating")
-            second.tell("go on")
-            assert second.end() == 0
+            second.send_line("go on")
+            assert second.wait_for_exit() == 0

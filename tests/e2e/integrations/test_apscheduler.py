@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -45,23 +45,23 @@ def app(environ, start_response):
 
 
 @pytest.fixture
-def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Actor]:
+def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Subprocess]:
     """Three processes with the same scheduler."""
     (tmp_path / "shop.py").write_text(SHOP.format(endpoint=endpoint))
     words = ("-m", "gunicorn", "--workers=3", f"--bind=unix:{tmp_path}/socket", f"--chdir={tmp_path}", "shop:app")
-    with Actor(sys.executable, *words) as gunicorn:
+    with Subprocess(sys.executable, *words) as gunicorn:
         until(lambda: len(client.election("jobs").candidates()) == 3, "three processes compete")
         yield gunicorn
         gunicorn.signal(signal.SIGTERM)  # also stops its workers
-        gunicorn.end()
+        gunicorn.wait_for_exit()
 
 
-def runs(workers: Actor) -> list[tuple[str, int]]:
+def runs(workers: Subprocess) -> list[tuple[str, int]]:
     """Return the due time of each run and the process that executed it."""
     return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.stdout.text)]
 
 
-def until_runs(workers: Actor, more: int, other_than: int = 0) -> None:
+def until_runs(workers: Subprocess, more: int, other_than: int = 0) -> None:
     before = len(runs(workers))
     until(
         lambda: len([process for _, process in runs(workers)[before:] if process != other_than]) >= more,
@@ -71,12 +71,12 @@ def until_runs(workers: Actor, more: int, other_than: int = 0) -> None:
     assert len(ticks) == len(set(ticks)), workers.text
 
 
-def test_works(workers: Actor) -> None:
+def test_works(workers: Subprocess) -> None:
     """Exactly one of three workers runs each tick."""
     until_runs(workers, 3)
 
 
-def test_holder_killed(workers: Actor) -> None:
+def test_holder_killed(workers: Subprocess) -> None:
     """Another worker runs the next ticks."""
     until_runs(workers, 1)
     leader = runs(workers)[-1][1]
@@ -84,14 +84,14 @@ def test_holder_killed(workers: Actor) -> None:
     until_runs(workers, 2, other_than=leader)
 
 
-def test_server_restarted(workers: Actor, server: ServerProcess) -> None:
+def test_server_restarted(workers: Subprocess, server: ServerProcess) -> None:
     """The jobs keep running."""
     until_runs(workers, 1)
     server.crash()
     until_runs(workers, 2)
 
 
-def test_clean_shutdown(workers: Actor, client: coord.Client) -> None:
+def test_clean_shutdown(workers: Subprocess, client: coord.Client) -> None:
     """A leader that exits is replaced immediately. Once all have exited, no lease is left."""
     until_runs(workers, 1)
     leader = runs(workers)[-1][1]
@@ -101,5 +101,5 @@ def test_clean_shutdown(workers: Actor, client: coord.Client) -> None:
     # A lease whose grant is still in flight at exit may outlive the process, without keys, until it expires.
     until(lambda: len(client.election("jobs").candidates()) == 3, "gunicorn's replacement competes")
     workers.signal(signal.SIGTERM)
-    assert workers.end() == 0, workers.text
+    assert workers.wait_for_exit() == 0, workers.text
     assert client.lease.list() == ()

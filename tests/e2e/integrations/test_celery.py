@@ -15,7 +15,7 @@ from celery import Celery
 
 import coord
 import tests.e2e.integrations.folder_broker  # noqa: F401  # changes kombu
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -141,16 +141,16 @@ class Shop:
         folders["control_folder"] = str(self.broker / "control")
         self._app = Celery("test", broker="filesystem://", broker_transport_options=folders, set_as_current=False)
 
-    def start(self, *words: str, **environment: str) -> Actor:
+    def start(self, *words: str, **environment: str) -> Subprocess:
         command = (sys.executable, "-m", "celery", "--workdir", str(self.folder), "-A", "shop", *words, "-l", "info")
-        actor = self._stack.enter_context(Actor(*command, environment=environment))
-        self._stack.callback(kill_group, actor.pid)
-        return actor
+        process = self._stack.enter_context(Subprocess(*command, environment=environment))
+        self._stack.callback(kill_group, process.pid)
+        return process
 
-    def beat(self, **environment: str) -> Actor:
+    def beat(self, **environment: str) -> Subprocess:
         return self.start("beat", "-S", "coord", "--pidfile=", **environment)
 
-    def worker(self, *options: str) -> Actor:
+    def worker(self, *options: str) -> Subprocess:
         quiet = "--without-gossip", "--without-mingle", "--without-heartbeat"
         worker = self.start("worker", "-c", "2", *quiet, *options)
         worker.wait_for("ready.")
@@ -188,7 +188,7 @@ def test_works(shop: Shop, client: coord.Client) -> None:
         worker.wait_for("stock is locked")
         shop.send("sync", "alice", 0)
         worker.wait_for("Retry in")
-        assert not worker.said("synchronizing")
+        assert not worker.printed_at("synchronizing")
     worker.wait_for("synchronized alice")
     shop.send("report")
     worker.wait_for("stock is free")
@@ -208,7 +208,7 @@ def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, wh
     until_compete(client, 2)  # the first one has noticed that it is no longer the leader
     for each in (first, second):
         each.signal(signal.SIGTERM)
-        assert each.end() == 0, each.text
+        assert each.wait_for_exit() == 0, each.text
     assert shop.sent() == 1
 
 
@@ -224,7 +224,7 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
     first = shop.beat(PERIOD="0.3")
     second = shop.beat(PERIOD="0.3")
     until_compete(client, 2)
-    leader = until(lambda: next((each for each in (first, second) if each.said(SENDS)), None), "one beat sends")
+    leader = until(lambda: next((each for each in (first, second) if each.printed_at(SENDS)), None), "one beat sends")
     other = second if leader is first else first
     leader.kill()
     other.wait_for(SENDS)
@@ -256,13 +256,13 @@ def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
     worker.wait_for("stock is free")
     worker.signal(signal.SIGTERM)  # Celery takes a few seconds to do this
     first.signal(signal.SIGTERM)
-    assert first.end() == 0, first.text
+    assert first.wait_for_exit() == 0, first.text
     second = shop.beat()
     second.wait_for(LEADS)
     second.signal(signal.SIGTERM)
-    assert second.end() == 0, worker.text
-    assert worker.end() == 0, worker.text
-    assert not second.said(SENDS)
+    assert second.wait_for_exit() == 0, worker.text
+    assert worker.wait_for_exit() == 0, worker.text
+    assert not second.printed_at(SENDS)
     until(lambda: not client.lease.list(), "no lease is left")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import coord
 from tests.e2e.integrations.web import ONLY_SETTINGS, ask, gunicorn, write
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -62,10 +62,10 @@ def write_project(folder: Path, url: str, *, ttl: int = 60) -> None:
     write(folder, {**PROJECT, "shop/settings.py": settings})
 
 
-def follow(folder: Path) -> Actor:
+def follow(folder: Path) -> Subprocess:
     """Start the command, which stores its process ID while it is the leader."""
     words = ("-m", "django", "follow", "--settings=shop.settings", f"--pythonpath={folder}")
-    return Actor(sys.executable, *words, environment=ONLY_SETTINGS)
+    return Subprocess(sys.executable, *words, environment=ONLY_SETTINGS)
 
 
 def leader(client: coord.Client) -> int:
@@ -117,6 +117,6 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         assert len(client.lease.list()) == 2
         for process in (command, master):
             process.signal(signal.SIGTERM)
-        assert command.end() == 128 + signal.SIGTERM, command.text + master.text
-        assert master.end() == 0, command.text + master.text
+        assert command.wait_for_exit() == 128 + signal.SIGTERM, command.text + master.text
+        assert master.wait_for_exit() == 0, command.text + master.text
         assert client.lease.list() == ()

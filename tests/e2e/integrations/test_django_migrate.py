@@ -11,7 +11,7 @@ import pytest
 
 import coord
 from tests.e2e.integrations import migrating
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT, ServerProcess
 from tests.support.waiting import until
 
@@ -55,7 +55,7 @@ COMMAND = "from django.core.management import call_command; call_command('migrat
 
 
 @pytest.fixture
-def replica(endpoint: str, database: str, tmp_path: Path) -> partial[Actor]:
+def replica(endpoint: str, database: str, tmp_path: Path) -> partial[Subprocess]:
     """A command for a project with two migrations. The caller appends the action."""
     for name, text in {
         "migrations/__init__.py": "",
@@ -66,7 +66,7 @@ def replica(endpoint: str, database: str, tmp_path: Path) -> partial[Actor]:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     environment = {"COORD_ENDPOINTS": endpoint, "PYTHONPATH": f"{ROOT}:{tmp_path}"}
-    return partial(Actor, sys.executable, "-c", PROGRAM, database, environment=environment, spoken_to=True)
+    return partial(Subprocess, sys.executable, "-c", PROGRAM, database, environment=environment, pipe_stdin=True)
 
 
 @pytest.fixture
@@ -74,33 +74,33 @@ def lock(client: coord.Client, database: str) -> coord.Lock:
     return client.lock(f"migrations/127.0.0.1/{database.rpartition('/')[2]}")
 
 
-def test_works(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
+def test_works(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """Three processes start on an empty PostgreSQL: one migrates, all succeed. A restart needs no coord server."""
     migrating.one_migrates(partial(replica, FUNCTION.format(2)), lock, server, 3)
 
 
-def test_holder_killed(replica: partial[Actor], lock: coord.Lock) -> None:
+def test_holder_killed(replica: partial[Subprocess], lock: coord.Lock) -> None:
     """A process is killed while it migrates, and the next one migrates instead."""
     migrating.killed_while_migrating(partial(replica, FUNCTION.format(2)), lock)
 
 
-def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
+def test_server_restarted(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """The coord server is killed and restarted during a migration, and no other process migrates."""
     migrating.server_killed_while_migrating(partial(replica, FUNCTION.format(30)), lock, server)
 
 
-def test_clean_shutdown(replica: partial[Actor], client: coord.Client) -> None:
+def test_clean_shutdown(replica: partial[Subprocess], client: coord.Client) -> None:
     """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
     migrating.stopped_while_migrating(partial(replica, COMMAND), client)
 
 
-def test_a_suspended_process_does_not_begin_the_next_migration(replica: partial[Actor], lock: coord.Lock) -> None:
+def test_a_suspended_process_does_not_begin_the_next_migration(replica: partial[Subprocess], lock: coord.Lock) -> None:
     with replica(FUNCTION.format(2)) as process:
         process.wait_for("migrating")
         process.signal(signal.SIGSTOP)
         until(lambda: not lock.contenders(), "its lease ends")
         process.signal(signal.SIGCONT)
-        process.tell("go on")
-        assert process.end() == 1
+        process.send_line("go on")
+        assert process.wait_for_exit() == 1
         assert "LockLost" in process.text
         assert "0002_next" not in process.text

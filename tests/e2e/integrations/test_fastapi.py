@@ -12,7 +12,7 @@ from pathlib import Path
 
 import coord
 from tests.e2e.integrations.web import ask, workers, write
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
 
@@ -43,7 +43,7 @@ async def clean_up():
 
 
 @contextmanager
-def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Actor]:
+def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Subprocess]:
     """Start uvicorn and wait until all workers are serving and the address is registered."""
     write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
     with closing(Port()) as port:
@@ -55,10 +55,10 @@ def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain:
             yield uvicorn
 
 
-def end(uvicorn: Actor) -> None:
+def end(uvicorn: Subprocess) -> None:
     """Stop uvicorn and its workers with SIGTERM."""
     uvicorn.signal(signal.SIGTERM)
-    assert uvicorn.end() in (0, -signal.SIGTERM), uvicorn.text
+    assert uvicorn.wait_for_exit() in (0, -signal.SIGTERM), uvicorn.text
 
 
 def port_of(client: coord.Client) -> int:
@@ -72,7 +72,7 @@ def registered_worker(client: coord.Client) -> int:
     return int(instance.metadata["pid"])
 
 
-def runners(uvicorn: Actor) -> list[int]:
+def runners(uvicorn: Subprocess) -> list[int]:
     """Return the process ID of the worker for each run of the job."""
     return [int(number) for number in re.findall(r"ran in (\d+)", uvicorn.stdout.text)]
 

@@ -86,7 +86,7 @@ def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: s
         assert ask(port, "/reports/monday")[0] == 200
         until(lambda: workers_seen() == 3, "the worker after the last request has registered")
         master.signal(signal.SIGTERM)
-        assert master.end() == 0, master.text
+        assert master.wait_for_exit() == 0, master.text
         assert own.instances("shop") == ()
 
 
@@ -125,5 +125,5 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         assert ask(port, "/reports/monday")[0] == 200
         assert client.lease.list()
         master.signal(signal.SIGTERM)
-        assert master.end() == 0, master.text
+        assert master.wait_for_exit() == 0, master.text
         assert client.lease.list() == ()

@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 import coord
-from tests.e2e.support.actors import Actor, python
+from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support.authority import Authority
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
@@ -92,7 +92,7 @@ class Cluster:
         }
         threading.Thread(target=self.api.serve_forever).start()
 
-    def start(self, pod: str) -> Actor:
+    def start(self, pod: str) -> Subprocess:
         return python(PROGRAM, str(self.service_account), environment={**self.environment, "HOSTNAME": pod})
 
     def wait_for_leader(self, *pods: str) -> None:
@@ -146,6 +146,6 @@ def test_clean_shutdown(cluster: Cluster, client: coord.Client) -> None:
     with cluster.start("orders-a") as leader:
         cluster.wait_for_leader("orders-a")
         leader.signal(signal.SIGTERM)
-        assert leader.end() == 128 + signal.SIGTERM, leader.text
+        assert leader.wait_for_exit() == 128 + signal.SIGTERM, leader.text
     assert cluster.labels["orders-a"] == {"app": "orders"}
     assert client.lease.list() == ()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.e2e.support.actors import Actor, python
+from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -32,11 +32,11 @@ while True:
 """
 
 
-def start(server: ServerProcess) -> Actor:
+def start(server: ServerProcess) -> Subprocess:
     return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
 
 
-def logged_tokens(program: Actor) -> set[str]:
+def logged_tokens(program: Subprocess) -> set[str]:
     return set(re.findall(r"working with (\d+): {'stock': \1}", program.text))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import signal
 
-from tests.e2e.support.actors import Actor, python
+from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ with tracer.start_as_current_span("first"), coord.lock("stock"):
 """
 
 
-def start(server: ServerProcess) -> Actor:
+def start(server: ServerProcess) -> Subprocess:
     return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
 
 
@@ -47,8 +47,8 @@ def test_works(server: ServerProcess) -> None:
     """Calls and lock waits are children of the application's spans."""
     with start(server) as program:
         program.wait_for("request: child ok 0 retries")
-        assert program.said("acquire lock: child ok")
-        assert program.said("Put: child ok")
+        assert program.printed_at("acquire lock: child ok")
+        assert program.printed_at("Put: child ok")
 
 
 def test_server_restarted(server: ServerProcess) -> None:
@@ -68,6 +68,6 @@ def test_clean_shutdown(server: ServerProcess) -> None:
     with start(server) as program:
         program.wait_for("Put: child ok")
         program.signal(signal.SIGTERM)
-        assert program.end() == 143
-        assert program.said("first: root")
-        assert program.said("LeaseRevoke: root ok")
+        assert program.wait_for_exit() == 143
+        assert program.printed_at("first: root")
+        assert program.printed_at("LeaseRevoke: root ok")

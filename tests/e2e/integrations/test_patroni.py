@@ -16,7 +16,7 @@ import pytest
 
 import coord
 from tests.e2e.integrations.postgres import find_program
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.postgres import AS_POSTGRES
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
@@ -62,7 +62,7 @@ class Node:
         user = [*AS_POSTGRES, "--inh-caps=+dac_override", "--ambient-caps=+dac_override"] if AS_POSTGRES else []
         # When this process dies, Patroni gets SIGTERM: after SIGKILL it would leave PostgreSQL running.
         words = ["setpriv", *user, "--pdeathsig=TERM", sys.executable, "-m", "patroni", str(self.settings)]
-        self.patroni = Actor(*words)
+        self.patroni = Subprocess(*words)
 
     def query(self, text: LiteralString) -> list[tuple[object, ...]]:
         """Query this server regardless of its role. Return no rows if it does not respond."""
@@ -123,8 +123,8 @@ def test_works(nodes: tuple[Node, Node]) -> None:
     """`patronictl switchover` swaps the primary and the standby without data loss."""
     primary, standby = nodes
     patronictl = str(Path(sys.executable).with_name("patronictl"))
-    with Actor(patronictl, "-c", str(primary.settings), "switchover", "--force") as switchover:
-        assert switchover.end() == 0, switchover.text
+    with Subprocess(patronictl, "-c", str(primary.settings), "switchover", "--force") as switchover:
+        assert switchover.wait_for_exit() == 0, switchover.text
     until(standby.is_primary, "the standby is the primary")
     standby.query("INSERT INTO orders VALUES (2)")
     until(lambda: primary.orders() == [1, 2], "the former primary follows")
@@ -159,6 +159,6 @@ def test_clean_shutdown(nodes: tuple[Node, Node]) -> None:
     """The primary resigns, so the standby is promoted before the lease would have expired."""
     primary, standby = nodes
     primary.patroni.signal(signal.SIGTERM)
-    assert primary.patroni.end() == 0
+    assert primary.patroni.wait_for_exit() == 0
     until(standby.is_primary, "the standby is promoted", TTL / 2)
     assert standby.orders() == [1]

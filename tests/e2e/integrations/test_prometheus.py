@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import coord
-from tests.e2e.support.actors import Actor, python
+from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
 
@@ -57,11 +57,11 @@ scrape_configs:
 
 
 @contextmanager
-def serving(program: str, server: ServerProcess) -> Iterator[tuple[Actor, str]]:
+def serving(program: str, server: ServerProcess) -> Iterator[tuple[Subprocess, str]]:
     """A process and the address that it serves."""
-    with python(program, environment={"COORD_ENDPOINTS": server.endpoint}) as actor:
-        actor.wait_for("serves")
-        yield actor, actor.stdout.text.split()[-1]
+    with python(program, environment={"COORD_ENDPOINTS": server.endpoint}) as process:
+        process.wait_for("serves")
+        yield process, process.stdout.text.split()[-1]
 
 
 def get(url: str) -> str:
@@ -105,7 +105,7 @@ def prometheus(home: Path, discovery: str) -> Iterator[Prometheus]:
     address = f"127.0.0.1:{port.number}"
     options = ("--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}")
     try:
-        with Actor(program, *options) as server:
+        with Subprocess(program, *options) as server:
             server.wait_for("Server is ready to receive web requests")
             yield Prometheus(f"http://{address}")
     finally:
@@ -132,9 +132,9 @@ def test_works(server: ServerProcess, home: Path) -> None:
 
 def test_holder_killed(server: ServerProcess) -> None:
     """A killed instance is removed from the targets when its lease expires."""
-    with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (actor, shop):
+    with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (process, shop):
         assert found(discovery) == [shop]
-        actor.kill()
+        process.kill()
         until(lambda: not found(discovery), "the instance is gone")
         until(lambda: json.loads(Path("targets.json").read_text()) == [], "also in the file")
 
@@ -156,9 +156,9 @@ def test_server_restarted(server: ServerProcess, client: coord.Client, home: Pat
 
 def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:
     """After SIGTERM an instance is no longer a target, and its registration and lock are gone."""
-    with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (actor, shop):
+    with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (process, shop):
         assert found(discovery) == [shop]
-        actor.signal(signal.SIGTERM)
-        assert actor.end() == 143
+        process.signal(signal.SIGTERM)
+        assert process.wait_for_exit() == 143
         assert found(discovery) == []
         assert client.range("", prefix=True).items == ()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import coord
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
 
@@ -45,7 +45,7 @@ def application(environ, start_response):
 class Web:
     """gunicorn with one worker, which responds with its process ID and settings."""
 
-    def __init__(self, gunicorn: Actor, port: int) -> None:
+    def __init__(self, gunicorn: Subprocess, port: int) -> None:
         self.gunicorn = gunicorn
         self.port = port
 
@@ -65,11 +65,11 @@ def web(endpoint: str, client: coord.Client, tmp_path: Path) -> Iterator[Web]:
     port = Port()
     words = ("-m", "gunicorn", "--preload", f"--bind=127.0.0.1:{port.number}", f"--chdir={tmp_path}", "web:application")
     environment = {"COORD_ENDPOINTS": endpoint, "LEVEL": "environment"}
-    with Actor(sys.executable, *words, environment=environment) as gunicorn:
+    with Subprocess(sys.executable, *words, environment=environment) as gunicorn:
         gunicorn.wait_for("Booting worker")
         yield Web(gunicorn, port.number)
         gunicorn.signal(signal.SIGTERM)  # killing it would orphan its worker
-        gunicorn.end()
+        gunicorn.wait_for_exit()
     port.close()
 
 
@@ -115,5 +115,5 @@ def test_clean_shutdown(web: Web, client: coord.Client) -> None:
     # A lease whose grant is still in flight at exit may outlive the process, without keys, until it expires.
     until(lambda: len(client.config("/app/").status().processes) == 2, "gunicorn and its worker report")
     web.gunicorn.signal(signal.SIGTERM)
-    assert web.gunicorn.end() == 0, web.gunicorn.text
+    assert web.gunicorn.wait_for_exit() == 0, web.gunicorn.text
     assert client.lease.list() == ()

@@ -24,7 +24,7 @@ import pytest
 
 import coord
 from tests.e2e.integrations.web import gunicorn, write
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT, Port, ServerProcess
 from tests.support.waiting import until
 
@@ -60,11 +60,11 @@ server.server_close()
 """
 
 
-class Instance(Actor):
+class Instance(Subprocess):
     """An HTTP server that registers itself and responds with its port."""
 
     def __init__(self, endpoint: str, ttl: int = 20) -> None:
-        super().__init__(sys.executable, "-c", INSTANCE, endpoint, str(ttl), spoken_to=True, stdout_only=True)
+        super().__init__(sys.executable, "-c", INSTANCE, endpoint, str(ttl), pipe_stdin=True, stdout_only=True)
 
     @property
     def port(self) -> str:
@@ -110,8 +110,8 @@ KINDS = {
 FOLDERS = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"
 
 
-def in_folder(folder: Path, *words: str) -> Actor:
-    return Actor("sh", "-c", f"cd {folder} && exec {shlex.join(words)}", environment={"PATH": FOLDERS})
+def in_folder(folder: Path, *words: str) -> Subprocess:
+    return Subprocess("sh", "-c", f"cd {folder} && exec {shlex.join(words)}", environment={"PATH": FOLDERS})
 
 
 class Proxy:
@@ -134,7 +134,7 @@ class Proxy:
             render = (sys.executable, "-m", "coord.cli.main", "--endpoints", endpoint, "render")
             words = (*render, f"{name}.j2", f"{name}.conf", "--check", check)
             with in_folder(folder, *words, "--once") as once:  # a proxy does not start without a configuration
-                assert once.end() == 0, once.text
+                assert once.wait_for_exit() == 0, once.text
             self._process = stack.enter_context(in_folder(folder, *kind.start.split()))
             stack.callback(self._stop)
             until(self._listens, f"{name} listens")
@@ -158,7 +158,7 @@ class Proxy:
 
     def _stop(self) -> None:
         self._process.signal(signal.SIGTERM)  # after SIGKILL, nginx would leave its workers
-        self._process.end()
+        self._process.wait_for_exit()
 
     def lists(self, instance: Instance) -> bool:
         return f":{instance.port} " in self.file.read_text(encoding="utf-8")
@@ -226,8 +226,8 @@ def stop(instance: Instance, visitors: list[Visitor]) -> None:
         ),
         "no proxy sends requests to the instance",
     )
-    instance.tell("close")
-    assert instance.end() == 0, instance.text
+    instance.send_line("close")
+    assert instance.wait_for_exit() == 0, instance.text
 
 
 def test_works(endpoint: str, tmp_path: Path) -> None:
@@ -334,7 +334,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
             client.drains("orders").add(f"127.0.0.1:{other_port}", reason="maintenance")
         until(lambda: {each[0] for each in recent()} == {str(port)}, "the drained service gets no requests")
         stopped.signal(signal.SIGTERM)
-        assert stopped.end() == 0, stopped.text
+        assert stopped.wait_for_exit() == 0, stopped.text
 
         server.stop()
         recent()
@@ -360,6 +360,6 @@ def test_clean_shutdown(endpoint: str, tmp_path: Path) -> None:
     with Proxy("HAProxy", endpoint, tmp_path) as proxy, Instance(endpoint) as instance:
         until(lambda: instance.port and proxy.lists(instance), "it is added")
         proxy.render.signal(signal.SIGTERM)
-        assert proxy.render.end() == 0, proxy.render.text
+        assert proxy.render.wait_for_exit() == 0, proxy.render.text
         until(lambda: Visitor(proxy).ask() == instance.port, "it answers")
         assert not list(tmp_path.glob(".*"))

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 import coord
 from coord.errors import LockLost
 from coord.integrations.sqlalchemy import fence, fences
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 
 NOT_APPLICABLE = {"clean_shutdown": "it runs nothing in the background, and the lock is not its own"}
@@ -83,16 +83,18 @@ def test_works(engine: Engine, client: coord.Client) -> None:
 
 def test_holder_killed(engine: Engine, endpoint: str, url: str) -> None:
     """A holder is suspended for longer than its TTL. The next one writes, and the late write is rejected."""
-    start = partial(Actor, sys.executable, "-c", WRITER, url, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
+    start = partial(
+        Subprocess, sys.executable, "-c", WRITER, url, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True
+    )
     with start("first") as first:
         first.wait_for("locked")
         first.signal(signal.SIGSTOP)
         with start("second") as second:
             second.wait_for("locked")
-            second.tell("write")
+            second.send_line("write")
             second.wait_for("written")
             first.signal(signal.SIGCONT)
-            first.tell("write")
+            first.send_line("write")
             first.wait_for("refused: the database refused")
             assert writer_of(engine) == "second"
 

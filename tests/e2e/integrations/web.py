@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import Port
 
 ONLY_SETTINGS = {"COORD_ENDPOINTS": "", "ETCDCTL_ENDPOINTS": "", "COORD_LOCAL": "0"}
@@ -24,9 +24,9 @@ def write(folder: Path, files: Mapping[str, str]) -> None:
 
 
 @contextmanager
-def workers(*words: str, environment: dict[str, str] | None = None) -> Iterator[Actor]:
+def workers(*words: str, environment: dict[str, str] | None = None) -> Iterator[Subprocess]:
     """Run a web server with ``python -m …``. Its workers are killed with it, so they are not orphaned."""
-    with Actor(sys.executable, "-m", *words, environment={**ONLY_SETTINGS, **(environment or {})}) as master:
+    with Subprocess(sys.executable, "-m", *words, environment={**ONLY_SETTINGS, **(environment or {})}) as master:
         try:
             yield master
         finally:
@@ -35,7 +35,7 @@ def workers(*words: str, environment: dict[str, str] | None = None) -> Iterator[
 
 
 @contextmanager
-def gunicorn(folder: Path, application: str, *flags: str) -> Iterator[tuple[Actor, int]]:
+def gunicorn(folder: Path, application: str, *flags: str) -> Iterator[tuple[Subprocess, int]]:
     """gunicorn with two sync workers, and its port."""
     with closing(Port()) as port:
         settings = ("--config", str(folder / "gunicorn.conf.py")) if (folder / "gunicorn.conf.py").exists() else ()

@@ -9,7 +9,7 @@ from coord import Client
 from coord.errors import CoordError
 from coord.testing.proxy import Proxy
 from tests.support.servers import ServerProcess
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 PATIENCE = 30.0
 FLAGS = ["--heartbeat-interval=100", "--election-timeout=1000"]
@@ -82,10 +82,10 @@ class Fleet:
     def hashes(self) -> set[int]:
         """HashKV of all members at one revision."""
         with Client(self.endpoints, timeout=60) as client:
-            revision = sooner_or_later(lambda: client.put("hash/at", "x")).header.revision
+            revision = retry_until_accepted(lambda: client.put("hash/at", "x")).header.revision
             for slot in self.members:
                 with Client(slot.server.endpoint, timeout=60) as one:
-                    sooner_or_later(lambda: one.get("hash/at"))  # ensures that the member has applied it
+                    retry_until_accepted(lambda: one.get("hash/at"))  # ensures that the member has applied it
             return {client.maintenance.hash_kv(slot.server.endpoint, revision=revision).hash for slot in self.members}
 
     def close(self) -> None:

@@ -26,7 +26,7 @@ from tests.e2e.load.clients import PREFIX, Holder, Leaver, Watcher, Worker, Writ
 from tests.e2e.load.deliveries import faults, lost, out_of_turn
 from tests.e2e.support.registers import Recorder, is_linearizable
 from tests.support.servers import ServerProcess, leader_of, running_cluster
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 FLAGS = ("--snapshot-count=150", "--snapshot-catchup-entries=300")
 TTL = 10
@@ -104,7 +104,7 @@ class Soak:
                     users.callback(user.stop)  # type: ignore[attr-defined]  # they have no common base class
             with Client(self._at) as client:
                 until(lambda: not client.range(PREFIX + b"left/", prefix=True).items, "leases to end", 30)
-                last = sooner_or_later(lambda: client.put(PREFIX + b"end", b"x")).revision
+                last = retry_until_accepted(lambda: client.put(PREFIX + b"end", b"x")).revision
             until(lambda: all(watcher.position >= last for watcher in self._watchers), "watchers at the end", 30)
         yield from self.problems
         yield from self._check_histories()

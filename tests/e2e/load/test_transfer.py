@@ -8,7 +8,7 @@ import pytest
 
 from coord import Client
 from tests.e2e.load.fleet import Fleet, Slot, fleet_of
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -84,6 +84,6 @@ def test_a_slow_link_full_of_entries_costs_no_heartbeat() -> None:
             applied = client.status(leader.server.endpoint).raft_applied_index
             assert client.status(slow.server.endpoint).raft_applied_index < applied
             with Client(slow.server.endpoint, timeout=60) as asked:
-                sooner_or_later(lambda: asked.get("bulk/1"))
+                retry_until_accepted(lambda: asked.get("bulk/1"))
             assert "lost the leader" not in slow.server.log()[was:]
             assert client.put("after", "x").header.term == term

@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, Protocol
 
 import coord
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -73,13 +73,13 @@ class Cast:
         self.name = name
         self.client = stack.enter_context(coord.connect(server.endpoint, timeout=20))
         self._stack = stack
-        self.actors: list[tuple[str, Actor]] = []
+        self.actors: list[tuple[str, Subprocess]] = []
 
-    def starts(self, role: str) -> Actor:
+    def starts(self, role: str) -> Subprocess:
         """Start a process and wait until it is running `role`."""
         played = (self.recipe, role, self.api, self.server.endpoint, self.name)
         words = (sys.executable, "-W", "ignore", "-m", "tests.e2e.matrix.actor", *played)
-        actor = Actor(*words, environment=self._environment, spoken_to=True, stdout_only=True)
+        actor = Subprocess(*words, environment=self._environment, pipe_stdin=True, stdout_only=True)
         self._stack.enter_context(actor)
         self.actors.append((role, actor))
         actor.wait_for(PLAYS, START_SECONDS)
@@ -144,19 +144,19 @@ class Exclusive(Story):
         self.roles = {"have": have}
         self._waiting = waiting
 
-    def _one_has_one_waits(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_has_one_waits(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         first = cast.starts("have")
         first.wait_for("have")
         second = cast.starts("have")
         cast.until_keys(self._waiting)
-        assert second.said("have") is None
+        assert second.printed_at("have") is None
         return first, second
 
-    def _gives_back(self, actor: Actor) -> None:
-        actor.tell("go")
-        assert actor.end() == 0, actor.text
+    def _gives_back(self, actor: Subprocess) -> None:
+        actor.send_line("go")
+        assert actor.wait_for_exit() == 0, actor.text
 
-    def _takes_turn(self, cast: Cast, actor: Actor) -> None:
+    def _takes_turn(self, cast: Cast, actor: Subprocess) -> None:
         actor.wait_for("have")
         self._gives_back(actor)
         cast.until_keys(0)
@@ -171,7 +171,7 @@ class Exclusive(Story):
         """The holder is unaffected, and the waiter acquires afterwards."""
         first, second = self._one_has_one_waits(cast)
         cast.restarts_server()
-        assert second.said("have") is None, "the job was delivered to two consumers"
+        assert second.printed_at("have") is None, "the job was delivered to two consumers"
         self._gives_back(first)
         self._takes_turn(cast, second)
 
@@ -179,7 +179,7 @@ class Exclusive(Story):
         """An interrupted waiter leaves the queue immediately."""
         first, second = self._one_has_one_waits(cast)
         second.signal(signal.SIGINT)
-        assert second.end() != 0, second.text
+        assert second.wait_for_exit() != 0, second.text
         cast.until_keys(self._waiting - 1)
         third = cast.starts("have")
         self._gives_back(first)

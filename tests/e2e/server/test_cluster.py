@@ -23,7 +23,7 @@ from coord.server.run.local_cluster import LocalCluster
 from coord.testing.proxy import Link, Proxy
 from tests.e2e.support import hanging_disk
 from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
-from tests.support.waiting import in_thread, sooner_or_later, until
+from tests.support.waiting import in_thread, retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -73,24 +73,24 @@ def test_a_member_is_replaced() -> None:
         Client(endpoints(cluster), timeout=20) as client,
         ServerProcess("bundled", flags=FAST) as new,
     ):
-        added = sooner_or_later(lambda: client.maintenance.add_member([new.peer_url], learner=True))  # after 5 s
+        added = retry_until_accepted(lambda: client.maintenance.add_member([new.peer_url], learner=True))  # after 5 s
         others = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(cluster))
         joining = [*FAST, "--name=new", f"--initial-cluster={others},new={new.peer_url}"]
         new.start(flags=[*joining, "--initial-cluster-state=existing"], wait=False)
-        sooner_or_later(lambda: client.maintenance.promote_member(added.id))
+        retry_until_accepted(lambda: client.maintenance.promote_member(added.id))
         new.wait_ready()
-        sooner_or_later(lambda: client.maintenance.move_leader(added.id))
+        retry_until_accepted(lambda: client.maintenance.move_leader(added.id))
         gone = cluster[0]
         with Client(gone.endpoint, timeout=20) as asked:
             number = asked.status().header.member_id
             # A removed member receives no more messages, but must still learn of its removal and stop.
-            left: tuple[ClusterMember, ...] = sooner_or_later(
+            left: tuple[ClusterMember, ...] = retry_until_accepted(
                 lambda: asked.maintenance.remove_member(number), refusals=(RequestRefused,)
             )
         assert number not in {member.id for member in left}
         until(lambda: not gone.running, "the removed member to stop", 30)
         with Client(endpoints([*cluster[1:], new]), timeout=20) as rest:
-            sooner_or_later(lambda: rest.put("replaced", "x"))
+            retry_until_accepted(lambda: rest.put("replaced", "x"))
             assert len(rest.members()) == 3
         gone.start(wait=False)
         until(lambda: "was removed" in gone.log(), "a refusal", 30)
@@ -166,7 +166,7 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
     with disks_that_may_hang() as (leader, others), Client(endpoints(others), timeout=5) as client:
         lease = client.lease.grant(60)
         hang(leader)
-        assert sooner_or_later(lambda: client.lease.keep_alive_once(lease.id)).ttl == 60
+        assert retry_until_accepted(lambda: client.lease.keep_alive_once(lease.id)).ttl == 60
         client.put("hanging", "x")
         assert leader_of(others) in others
         assert "the disk is stalled" in leader.log()

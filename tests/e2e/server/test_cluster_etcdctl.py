@@ -20,7 +20,7 @@ from coord.errors import CoordError
 from tests.conftest import make_server
 from tests.support.etcdctl import Etcdctl, etcdctl
 from tests.support.servers import Port, ServerProcess
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(240)]
 
@@ -171,7 +171,7 @@ def cluster(server_kind: str) -> Iterator[Cluster]:
 
 def works(command: Callable[[], str]) -> str:
     """Return the output of a command, retrying while the cluster recovers."""
-    return sooner_or_later(command, "the command to work", refusals=(AssertionError,), seconds=PATIENCE)
+    return retry_until_accepted(command, "the command to work", refusals=(AssertionError,), seconds=PATIENCE)
 
 
 def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> None:

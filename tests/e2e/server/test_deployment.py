@@ -65,7 +65,7 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     mounts = {path: host.volume("data") for path in instructions("VOLUME")}
     look = "echo process $$; id -u; grep CapEff /proc/self/status; test ! -w / -a ! -w /tmp"
     shell = host.start("shell", ["sh", "-c", look], {}, mounts, USER)
-    assert shell.end() == 0
+    assert shell.wait_for_exit() == 0
     assert shell.text.split() == ["process", "1", str(USER), "CapEff:", "0" * 16]
 
     server = host.start("coord", COMMAND, VARIABLES, mounts, USER)
@@ -75,7 +75,7 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     page = server.run("curl", "-H", "Origin: http://page.example", f"http://{server.address}:2379/version")
     assert "Web pages may not" in page.stdout
     assert server.stop() == 0
-    assert server.said("closed etcd server")
+    assert server.printed_at("closed etcd server")
     assert not is_healthy(server)
 
 
@@ -228,7 +228,7 @@ class StatefulSet:
     def start(self, number: int) -> Container:
         for each in self.pod.get("initContainers", ()):
             init = self._start(f"coord-{number}", each)
-            assert init.end(PATIENCE) == 0, init.text
+            assert init.wait_for_exit(PATIENCE) == 0, init.text
         return self._start(f"coord-{number}", self.container)
 
     def _start(self, name: str, container: dict[str, Any]) -> Container:

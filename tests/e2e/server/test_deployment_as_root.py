@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support.actors import Actor
 from tests.e2e.support.guides import code_blocks
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
@@ -58,12 +58,12 @@ class Machine:
         assert ended.returncode == status, ended.stdout
         return ended.stdout
 
-    def start(self) -> Actor:
+    def start(self) -> Subprocess:
         """Start the server as its unit does."""
         [user], [variables], [command] = (re.findall(rf"^{name}=(.*)", UNIT, re.M) for name in SETTINGS)
         identity = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
         words = shlex.split(command.replace("/usr/local/coord/bin/", ""))
-        return Actor(*self.enter, *variables.replace("%H", "machine").split(), *identity, *words)
+        return Subprocess(*self.enter, *variables.replace("%H", "machine").split(), *identity, *words)
 
     @contextmanager
     def serving(self) -> Iterator[None]:
@@ -81,7 +81,7 @@ def machine() -> Iterator[Machine]:
         pytest.skip("needs root and namespaces, to run the server as another user")
     needed = {Path(each).resolve() for each in (sys.prefix, sys.base_prefix, ROOT)}
     script = f"{BOOT}{reveal(needed)}echo ready; exec sleep infinity"
-    with Actor("env", f"PATH={PATH}", "unshare", "--net", "--mount", "sh", "-ec", script) as holder:
+    with Subprocess("env", f"PATH={PATH}", "unshare", "--net", "--mount", "sh", "-ec", script) as holder:
         holder.wait_for("ready")
         made = Machine(holder.pid)
         [add_user] = re.findall(r".*systemd-sysusers", code_blocks("deployment.md", "systemd")[0])
@@ -125,7 +125,7 @@ def test_root_does_not_restore_into_the_directory_of_the_server(machine: Machine
 def test_a_server_that_is_denied_its_directory_names_the_remedy(machine: Machine, mistake: str) -> None:
     user = machine.run(f"{mistake}; id -u coord").strip()
     with machine.start() as server:
-        assert server.end(PATIENCE) == 1
+        assert server.wait_for_exit(PATIENCE) == 1
     assert re.search(rf"runs as user ID {user}, and /var/lib/coord\S* belongs to user ID 0", server.text), server.text
     [remedy] = re.findall("`(.*)`", server.text)
     machine.run(remedy)

@@ -12,8 +12,8 @@ import pytest
 from coord import Client
 from coord.errors import CoordError, RequestRefused
 from coord.server.run.embedded import EmbeddedServer
-from tests.e2e.support.actors import coord
 from tests.e2e.support.registers import Recorder, is_linearizable
+from tests.e2e.support.subprocesses import coord
 from tests.support.etcdctl import Etcdctl, etcdctl
 from tests.support.faulty_cluster import hashes
 from tests.support.servers import ServerProcess, leader_of
@@ -117,17 +117,17 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
                 client.put("goes/on", "x")
             [wrong] = [each for each in client.members() if each.learner]
             with coord(*member, "remove", f"{wrong.id:x}") as removed:
-                assert removed.end() == 0, removed.text
+                assert removed.wait_for_exit() == 0, removed.text
             with coord(*member, "add", second.peer_url) as added:
                 added.wait_for("waiting until it has caught up")
                 [flags] = re.findall("start it with (.*)", added.stdout.text)
                 second.start(flags=[*FAST, "--name=second", *flags.replace("NAME", "second").split()], wait=False)
-                assert added.end() == 0, added.text
+                assert added.wait_for_exit() == 0, added.text
             members = client.members()
             assert [each.learner for each in members] == [False, False]
         second.kill()
         with coord(*member, "remove", f"{members[0].id:x}") as refused:
-            assert refused.end() == 1
+            assert refused.wait_for_exit() == 1
             assert "coord recover" in refused.text
 
 

@@ -164,7 +164,7 @@ def test_the_majority_keeps_working_and_no_guarantee_is_broken(tmp_path: Path) -
         check_queue(site)
         for app in site.apps.values():
             app.kill()
-            app.end()
+            app.wait_for_exit()
         dump = site.members[0].run(sys.executable, "-c", DUMP, ENDPOINTS, *KINDS)
         assert dump.returncode == 0, dump.stderr
         stored, differences = json.loads(dump.stdout)

@@ -24,7 +24,7 @@ from coord.errors import CallTimeout, ClusterReset, Compacted, Unavailable
 from tests.e2e.server.test_growing import FAST, Keeping
 from tests.support.faulty_cluster import hashes
 from tests.support.servers import ROOT, ServerProcess
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -179,7 +179,7 @@ def test_who_is_not_admitted(machines: list[Machine]) -> None:
     namesake.flags = [f"--join={first.peer_url}", "--name=a"]
     namesake.exits('has a member named \\"a\\"')
     with first.connect() as client, second.start().connect() as other:
-        sooner_or_later(lambda: client.maintenance.remove_member(other.status().header.member_id))
+        retry_until_accepted(lambda: client.maintenance.remove_member(other.status().header.member_id))
         until(lambda: not second.running, "the removed member to stop", PATIENCE)
         second.lose_data()
         second.start(wait=False).logs("was removed. To let it return")

@@ -18,11 +18,11 @@ import coord
 from coord._client.tls import Tls
 from coord._wire import lock_pb2, methods
 from coord.errors import CoordError, PermissionDenied, RequestRefused
-from tests.e2e.support import actors
+from tests.e2e.support import subprocesses
 from tests.support.authority import Authority
 from tests.support.etcdctl import Etcdctl, etcdctl
 from tests.support.servers import Port, ServerProcess, running, running_cluster
-from tests.support.waiting import sooner_or_later, until
+from tests.support.waiting import retry_until_accepted, until
 
 pytestmark = pytest.mark.process
 
@@ -36,12 +36,12 @@ def proxy(kind: str, endpoints: str, *flags: str) -> Iterator[str]:
     """The address of a running proxy, which must shut down cleanly afterwards."""
     with closing(Port()) as port:
         address = f"127.0.0.1:{port.number}"
-        with actors.coord(kind, "start", "--endpoints", endpoints, "--listen-addr", address, *flags) as actor:
-            actor.wait_for(READY[kind], PATIENCE)
+        with subprocesses.coord(kind, "start", "--endpoints", endpoints, "--listen-addr", address, *flags) as process:
+            process.wait_for(READY[kind], PATIENCE)
             yield address
-            actor.signal(signal.SIGTERM)
-            assert actor.end() == 0, actor.text
-            assert not actor.said("Traceback"), actor.text
+            process.signal(signal.SIGTERM)
+            assert process.wait_for_exit() == 0, process.text
+            assert not process.printed_at("Traceback"), process.text
 
 
 def watchers(server: ServerProcess) -> int:
@@ -67,7 +67,7 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
             victim = max(members, key=watchers)
             victim.signal(failure)
             with connect(next(each for each in members if each is not victim).endpoint) as direct:
-                revision = sooner_or_later(partial(direct.put, "key", failure.name, timeout=2)).revision
+                revision = retry_until_accepted(partial(direct.put, "key", failure.name, timeout=2)).revision
             while len(versions) < revision - 1:
                 versions += [event.item.version for event in watch.next(timeout=PATIENCE).events]
             printing.wait_lines(3 * len(versions))
@@ -79,9 +79,9 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
 
 @pytest.mark.parametrize("kind", READY)
 def test_a_proxy_refuses_its_own_address_in_any_spelling(kind: str) -> None:
-    with actors.coord(kind, "start", "--endpoints=localhost:1", "--listen-addr=127.0.0.1:1") as refused:
-        assert refused.end(PATIENCE) == 1
-        assert refused.said("--endpoints contains --listen-addr")
+    with subprocesses.coord(kind, "start", "--endpoints=localhost:1", "--listen-addr=127.0.0.1:1") as refused:
+        assert refused.wait_for_exit(PATIENCE) == 1
+        assert refused.printed_at("--endpoints contains --listen-addr")
 
 
 def test_more_watches_than_one_connection_to_the_member_allows() -> None:
@@ -178,6 +178,6 @@ def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_
             assert client.get("key") is None
         with connect(f"https://{address}", tls=Tls(ca=authority.ca)) as stranger, pytest.raises(CoordError):
             stranger.get("key", timeout=1)
-    with actors.coord("grpc-proxy", "start", f"--cert={cert}", f"--key={key}") as named:
-        assert named.end(PATIENCE) == 1
-        assert named.said("cert has non empty Common Name")
+    with subprocesses.coord("grpc-proxy", "start", f"--cert={cert}", f"--key={key}") as named:
+        assert named.wait_for_exit(PATIENCE) == 1
+        assert named.printed_at("cert has non empty Common Name")

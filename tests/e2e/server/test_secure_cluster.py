@@ -21,7 +21,7 @@ from coord.cli.main import app
 from coord.console import Console
 from coord.errors import PermissionDenied, UsageError
 from tests.e2e.client import test_documents, test_inheritance
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.cli import run_cli
 from tests.support.etcdctl import etcdctl
 from tests.support.servers import command
@@ -48,7 +48,7 @@ def prod(server_kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     app.main(["cluster", "init", str(folder), *members, *options], standalone_mode=False)
     with ExitStack() as stack:
         for name in "abc":
-            stack.enter_context(Actor(*command(server_kind), f"--config-file={folder / name / 'server.yaml'}"))
+            stack.enter_context(Subprocess(*command(server_kind), f"--config-file={folder / name / 'server.yaml'}"))
         root = (folder / "root").as_uri()
         with coord.connect(root, timeout=60) as client:
             client.put("outside", "secret")
@@ -140,7 +140,7 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
     alone = tmp_path / "alone.yaml"
     alone.write_text(re.sub(r"(?<=initial-cluster: ).*,", "", (copy / "d/server.yaml").read_text()))
     with (
-        Actor(*command(server_kind), f"--config-file={alone}"),
+        Subprocess(*command(server_kind), f"--config-file={alone}"),
         coord.connect(f"https://{host}", tls=root.tls, timeout=60) as stray,
     ):
         stray.get("ready")

@@ -147,7 +147,7 @@ class Site:
         for name in names:
             mounts = {"/var/lib/coord": self.host.volume(f"disk-{name}")}
             shell = self.host.start("shell", ["sh", "-ec", f"cd {self.home}; {script}"], {}, mounts, USER)
-            assert shell.end(PATIENCE) == 0, shell.text
+            assert shell.wait_for_exit(PATIENCE) == 0, shell.text
 
     def start_shop(self) -> Container:
         script = written("export COORD_ENDPOINTS") + '; exec "$@"'
@@ -202,7 +202,7 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
     site.wait_for_voters("abc")
     site.run(written("cluster add-user"))
     shop = site.start_shop()
-    assert shop.said("uses: b'one' 127.0.0.1:1 debug")
+    assert shop.printed_at("uses: b'one' 127.0.0.1:1 debug")
 
     for port, *user in (["2379"], ["2380"], ["2380", "shop"], ["2380", "root"], ["2379", "b"]):
         assert site.python(HANDSHAKE, "a.example.com", port, *user) == "rejected"
@@ -296,7 +296,7 @@ def replace_the_founders_under_load(site: Site) -> None:
     for name in "abc":
         remove = renamed(written("cluster remove-member"), "a", name)
         assert f"Disable the service of {name}" in site.run(f"{remove} || {remove}")  # an election can interrupt it
-        assert site.members[name].end(PATIENCE) == 0
+        assert site.members[name].wait_for_exit(PATIENCE) == 0
         check_lock_is_held(shop)
     site.wait_for_voters("def")
     shop.kill()

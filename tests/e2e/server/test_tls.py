@@ -18,7 +18,7 @@ from coord._core.log_queue import log_queue
 from coord._wire import frames
 from coord.errors import CertificateError, RequestError
 from tests.conftest import make_server
-from tests.e2e.support.actors import coord
+from tests.e2e.support.subprocesses import coord
 from tests.support.authority import Authority
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
@@ -104,7 +104,7 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     expiry = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     assert round((expiry - datetime.now(UTC)).days / 365) == 3
     with coord("put", "a", "b", "--endpoints", server.target, "--insecure-skip-tls-verify") as command:
-        assert command.end() == 0
+        assert command.wait_for_exit() == 0
         assert command.text == "OK"
     made = cert.read_bytes()
     server.kill()

@@ -18,7 +18,7 @@ import coord
 from coord.errors import RequestError
 from tests.conftest import make_server
 from tests.support.servers import ETCD, ROOT, ServerFailed, ServerProcess
-from tests.support.waiting import in_thread, sooner_or_later, until
+from tests.support.waiting import in_thread, retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -180,7 +180,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
             for number, source in [(0, ROOT), (1, ROOT), (1, tmp_path), (1, ROOT), (2, ROOT)]:
                 assert latest_time() is None
                 restart(members[number], source)
-                sooner_or_later(partial(client.put, "step", "done"))
+                retry_until_accepted(partial(client.put, "step", "done"))
             until(latest_time, "a revision with a time")
         finally:
             stop.set()

@@ -19,7 +19,7 @@ from coord.server.__main__ import configure
 from tests.conftest import make_server
 from tests.support.servers import ServerProcess, leader_of, running, running_cluster
 from tests.support.v2_client import Answer, Call, History, Pair, get, keys, run_coord, same
-from tests.support.waiting import PATIENCE, in_thread, sooner_or_later, until
+from tests.support.waiting import PATIENCE, in_thread, retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.filterwarnings(r"ignore:HTTPResponse\.getheader")]  # python-etcd
 
@@ -295,7 +295,7 @@ def test_with_authentication_it_needs_the_flag_and_the_root_role():
         assert put("root:secret") == 404
         server.stop()
         server.start(flags=["--enable-v2"], wait=False)
-        assert sooner_or_later(lambda: put("root:secret"), refusals=(ConnectionError,)) == 201
+        assert retry_until_accepted(lambda: put("root:secret"), refusals=(ConnectionError,)) == 201
         assert {put(each) for each in ("root:wrong", "ann:secret", "nobody:", "")} == {401}
         assert {get(server, f"/v2/{path}").status for path in ("keys/a", "members", "machines", "stats/self")} == {401}
         root = python_etcd(server, username="root", password="secret")

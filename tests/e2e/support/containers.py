@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT
 
 _PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -50,7 +50,7 @@ done
 """
 
 
-class Container(Actor):
+class Container(Subprocess):
     """A running container. `enter` is the command that enters its network."""
 
     def __init__(self, words: Sequence[str], address: str, enter: Sequence[str]) -> None:
@@ -75,7 +75,7 @@ class Container(Actor):
     def stop(self) -> int:
         """Send SIGTERM to PID 1, as container engines do, and return the exit code."""
         os.kill(int(Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()), signal.SIGTERM)
-        return self.end()
+        return self.wait_for_exit()
 
 
 class Host(ExitStack):
@@ -92,7 +92,9 @@ class Host(ExitStack):
         self._count = 0
         (home / "hosts").touch()
         script = f"{_NETWORK}mount --bind {home}/hosts /etc/hosts; echo ready; exec sleep infinity"
-        holder = self.enter_context(Actor("env", f"PATH={_PATH}", *_UNSHARE, *_DIE_WITH_PARENT, "sh", "-ec", script))
+        holder = self.enter_context(
+            Subprocess("env", f"PATH={_PATH}", *_UNSHARE, *_DIE_WITH_PARENT, "sh", "-ec", script)
+        )
         holder.wait_for("ready")
         self._enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--mount", "--preserve-credentials"]
         self._enter += ["env", "-i", f"PATH={_PATH}", f"PYTHONPATH={ROOT}"]

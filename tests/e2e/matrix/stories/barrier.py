@@ -4,7 +4,7 @@ import signal
 
 import coord
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.waiting import until
 
 
@@ -33,18 +33,18 @@ class Barrier(Story):
 
     roles = {"party": party, "trio": trio}
 
-    def _waits(self, cast: Cast, role: str, waiting: int = 1) -> Actor:
+    def _waits(self, cast: Cast, role: str, waiting: int = 1) -> Subprocess:
         """Start a party and wait until it is counted. Before that, its loss would not break the barrier."""
         actor = cast.starts(role)
         barrier = cast.client.barrier(cast.name, 2)
         until(lambda: barrier.n_waiting == waiting, f"{waiting} wait")
         return actor
 
-    def _meet(self, cast: Cast, first: Actor) -> None:
+    def _meet(self, cast: Cast, first: Subprocess) -> None:
         second = cast.starts("party")
         for index, each in enumerate((first, second)):
             each.wait_for(f"met {index}")
-            assert each.end() == 0, each.text
+            assert each.wait_for_exit() == 0, each.text
         cast.until_keys(1)
 
     def holder_killed(self, cast: Cast) -> None:
@@ -54,9 +54,9 @@ class Barrier(Story):
         first.kill()
         self._check_notified(cast, second)
 
-    def _check_notified(self, cast: Cast, other: Actor) -> None:
+    def _check_notified(self, cast: Cast, other: Subprocess) -> None:
         other.wait_for("broken")
-        assert other.end() == 0, other.text
+        assert other.wait_for_exit() == 0, other.text
         cast.until_keys(1)
         self._meet(cast, self._waits(cast, "party"))
 
@@ -69,7 +69,7 @@ class Barrier(Story):
         first = self._waits(cast, "trio")
         second = self._waits(cast, "trio", 2)
         second.signal(signal.SIGINT)
-        assert second.end() != 0, second.text
+        assert second.wait_for_exit() != 0, second.text
         self._check_notified(cast, first)
 
 

@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def look(stage: Stage) -> None:
@@ -25,21 +25,21 @@ class Cache(Story):
 
     roles = {"look": look}
 
-    def _opens(self, cast: Cast) -> Actor:
+    def _opens(self, cast: Cast) -> Subprocess:
         actor = cast.starts("look")
         actor.wait_for("open")
         return actor
 
-    def _sees(self, cast: Cast, actor: Actor, *values: str) -> None:
+    def _sees(self, cast: Cast, actor: Subprocess, *values: str) -> None:
         revision = 0
         for number, value in enumerate(values):
             revision = cast.client.put(f"{cast.name}/{number}", value).revision
-        actor.tell(str(revision))
+        actor.send_line(str(revision))
         actor.wait_for(f"sees {' '.join(values)}")
 
-    def _ends(self, actor: Actor) -> None:
-        actor.tell("")
-        assert actor.end() == 0, actor.text
+    def _ends(self, actor: Subprocess) -> None:
+        actor.send_line("")
+        assert actor.wait_for_exit() == 0, actor.text
 
     def holder_killed(self, cast: Cast) -> None:
         """A cache has no holder, so one reader is killed and the other continues."""
@@ -60,9 +60,9 @@ class Cache(Story):
         """A reader is interrupted while waiting for a revision that never arrives."""
         first = self._opens(cast)
         second = self._opens(cast)
-        first.tell(str(10**12))
+        first.send_line(str(10**12))
         first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
+        assert first.wait_for_exit() != 0, first.text
         self._sees(cast, second, "a")
         self._ends(second)
 

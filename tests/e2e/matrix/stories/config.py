@@ -4,7 +4,7 @@ import signal
 from typing import Any
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 COUNTS = 15
 
@@ -39,7 +39,7 @@ class Config(Story):
 
     roles = {"count": count, "look": look}
 
-    def _two_count_one_looks(self, cast: Cast) -> tuple[Actor, Actor, Actor]:
+    def _two_count_one_looks(self, cast: Cast) -> tuple[Subprocess, Subprocess, Subprocess]:
         looks = cast.starts("look")
         looks.wait_for("shows None;")
         first = cast.starts("count")
@@ -49,7 +49,7 @@ class Config(Story):
         looks.wait_for("shows 2;")
         return first, second, looks
 
-    def _adds_up(self, cast: Cast, looks: Actor, least: int, most: int) -> None:
+    def _adds_up(self, cast: Cast, looks: Subprocess, least: int, most: int) -> None:
         """Check that the stored value, the history and the watcher all match the number of increments."""
         config = cast.client.config(cast.name)
         with config as seen:
@@ -58,15 +58,15 @@ class Config(Story):
         assert [entry.texts["twin"] for entry in config.history()] == [str(number + 1) for number in range(total)]
         looks.wait_for(f"shows {total};")
 
-    def _ends(self, *counting: Actor) -> None:
+    def _ends(self, *counting: Subprocess) -> None:
         for actor in counting:
-            actor.tell("go")
+            actor.send_line("go")
         for actor in counting:
-            assert actor.end() == 0, actor.text
+            assert actor.wait_for_exit() == 0, actor.text
 
     def holder_killed(self, cast: Cast) -> None:
         first, second, looks = self._two_count_one_looks(cast)
-        first.tell("go")
+        first.send_line("go")
         first.wait_for("counted 3")
         first.kill()
         self._ends(second)
@@ -74,24 +74,24 @@ class Config(Story):
 
     def server_restarted(self, cast: Cast) -> None:
         first, second, looks = self._two_count_one_looks(cast)
-        first.tell("go")
+        first.send_line("go")
         cast.restarts_server()
         assert looks.running
-        second.tell("go")
+        second.send_line("go")
         for actor in (first, second):
-            assert actor.end() == 0, actor.text
+            assert actor.wait_for_exit() == 0, actor.text
         self._adds_up(cast, looks, 2 * COUNTS, 2 * COUNTS)
 
     def cancelled(self, cast: Cast) -> None:
         first, second, looks = self._two_count_one_looks(cast)
-        first.tell("go")
+        first.send_line("go")
         first.wait_for("counted 2")
         first.signal(signal.SIGINT)
-        first.end()
+        first.wait_for_exit()
         self._ends(second)
         self._adds_up(cast, looks, COUNTS + 2, 2 * COUNTS)
         looks.signal(signal.SIGINT)
-        assert looks.end() != 0
+        assert looks.wait_for_exit() != 0
 
 
 STORY = Config()

@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def count(stage: Stage) -> None:
@@ -23,21 +23,21 @@ class Counter(Story):
 
     roles = {"count": count}
 
-    def _two_count(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _two_count(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         both = cast.starts("count"), cast.starts("count")
         for each in both:
             each.wait_for("counted")
         assert cast.client.counter(cast.name).get() == 40
         return both
 
-    def _adds(self, cast: Cast, actor: Actor, value: int) -> None:
-        actor.tell("more")
+    def _adds(self, cast: Cast, actor: Subprocess, value: int) -> None:
+        actor.send_line("more")
         actor.wait_for(f"became {value}")
 
-    def _ends(self, cast: Cast, *actors: Actor) -> None:
+    def _ends(self, cast: Cast, *actors: Subprocess) -> None:
         for actor in actors:
-            actor.tell("go")
-            assert actor.end() == 0, actor.text
+            actor.send_line("go")
+            assert actor.wait_for_exit() == 0, actor.text
 
     def holder_killed(self, cast: Cast) -> None:
         """The increments of a killed process remain."""
@@ -56,7 +56,7 @@ class Counter(Story):
     def cancelled(self, cast: Cast) -> None:
         first, second = self._two_count(cast)
         first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
+        assert first.wait_for_exit() != 0, first.text
         self._adds(cast, second, 41)
         self._ends(cast, second)
 

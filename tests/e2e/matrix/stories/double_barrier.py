@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def member(stage: Stage) -> None:
@@ -22,35 +22,35 @@ class DoubleBarrier(Story):
 
     roles = {"member": member}
 
-    def _one_waits(self, cast: Cast) -> Actor:
+    def _one_waits(self, cast: Cast) -> Subprocess:
         first = cast.starts("member")
         cast.until_keys(1)
-        assert first.said("in") is None
+        assert first.printed_at("in") is None
         return first
 
-    def _enter(self, cast: Cast, first: Actor) -> Actor:
+    def _enter(self, cast: Cast, first: Subprocess) -> Subprocess:
         second = cast.starts("member")
         for each in (first, second):
             each.wait_for("in")
         return second
 
-    def _leave(self, cast: Cast, first: Actor, second: Actor) -> None:
-        first.tell("go")
+    def _leave(self, cast: Cast, first: Subprocess, second: Subprocess) -> None:
+        first.send_line("go")
         cast.until_keys(1)
-        assert first.said("out") is None
-        second.tell("go")
+        assert first.printed_at("out") is None
+        second.send_line("go")
         for each in (first, second):
             each.wait_for("out")
-            assert each.end() == 0, each.text
+            assert each.wait_for_exit() == 0, each.text
         cast.until_keys(0)
 
     def holder_killed(self, cast: Cast) -> None:
         """If a party is killed inside the barrier, the other can leave."""
         first = self._one_waits(cast)
         self._enter(cast, first).kill()
-        first.tell("go")
+        first.send_line("go")
         first.wait_for("out")
-        assert first.end() == 0, first.text
+        assert first.wait_for_exit() == 0, first.text
         cast.until_keys(0)
 
     def server_restarted(self, cast: Cast) -> None:
@@ -62,7 +62,7 @@ class DoubleBarrier(Story):
         """An interrupted party is not counted."""
         gone = self._one_waits(cast)
         gone.signal(signal.SIGINT)
-        assert gone.end() != 0, gone.text
+        assert gone.wait_for_exit() != 0, gone.text
         cast.until_keys(0)
         first = self._one_waits(cast)
         self._leave(cast, first, self._enter(cast, first))

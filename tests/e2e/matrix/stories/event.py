@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def wait(stage: Stage) -> None:
@@ -18,16 +18,16 @@ class Event(Story):
 
     roles = {"wait": wait}
 
-    def _waits(self, cast: Cast) -> Actor:
+    def _waits(self, cast: Cast) -> Subprocess:
         waiter = cast.starts("wait")
         waiter.wait_for("waiting")
-        assert waiter.said("passed") is None
+        assert waiter.printed_at("passed") is None
         return waiter
 
-    def _is_let_through(self, cast: Cast, waiter: Actor) -> None:
+    def _is_let_through(self, cast: Cast, waiter: Subprocess) -> None:
         cast.client.event(cast.name).set()
         waiter.wait_for("passed")
-        assert waiter.end() == 0, waiter.text
+        assert waiter.wait_for_exit() == 0, waiter.text
         assert len(cast.keys()) == 1
 
     def holder_killed(self, cast: Cast) -> None:
@@ -40,14 +40,14 @@ class Event(Story):
     def server_restarted(self, cast: Cast) -> None:
         waiter = self._waits(cast)
         cast.restarts_server()
-        assert waiter.said("passed") is None, "a restart does not set the event"
+        assert waiter.printed_at("passed") is None, "a restart does not set the event"
         self._is_let_through(cast, waiter)
 
     def cancelled(self, cast: Cast) -> None:
         first = self._waits(cast)
         second = self._waits(cast)
         first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
+        assert first.wait_for_exit() != 0, first.text
         self._is_let_through(cast, second)
 
 

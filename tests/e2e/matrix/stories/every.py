@@ -4,7 +4,7 @@ import signal
 from typing import Any
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.waiting import until
 
 
@@ -34,7 +34,7 @@ class Every(Story):
     def _places(self, cast: Cast) -> list[bytes]:
         return cast.keys(f"coord/every/{cast.name}/line/")
 
-    def _one_runs_one_waits(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_runs_one_waits(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         first = cast.starts("work")
         first.wait_for("ran")
         second = cast.starts("work")
@@ -45,11 +45,11 @@ class Every(Story):
         newest = cast.keys(f"coord/every/{cast.name}/runs/")[-1]
         until(lambda: cast.keys(f"coord/every/{cast.name}/runs/")[-1] > newest, "another run")
 
-    def _leaves(self, actor: Actor) -> None:
-        actor.tell("go")
-        assert actor.end() == 0, actor.text
+    def _leaves(self, actor: Subprocess) -> None:
+        actor.send_line("go")
+        assert actor.wait_for_exit() == 0, actor.text
 
-    def _all_leave(self, cast: Cast, *actors: Actor) -> None:
+    def _all_leave(self, cast: Cast, *actors: Subprocess) -> None:
         for actor in actors:
             self._leaves(actor)
         until(lambda: not self._places(cast), "no places")
@@ -69,14 +69,14 @@ class Every(Story):
         first, second = self._one_runs_one_waits(cast)
         cast.restarts_server()
         self._goes_on(cast)
-        assert second.said("ran") is None, "the job ran in two processes"
+        assert second.printed_at("ran") is None, "the job ran in two processes"
         until(lambda: len(cast.keys(f"coord/every/{cast.name}/runs/")) == 5, "five runs")
         self._all_leave(cast, second, first)
 
     def cancelled(self, cast: Cast) -> None:
         first, second = self._one_runs_one_waits(cast)
         second.signal(signal.SIGINT)
-        assert second.end() != 0, second.text
+        assert second.wait_for_exit() != 0, second.text
         until(lambda: len(self._places(cast)) == 1, "one place")
         self._goes_on(cast)
         until(lambda: len(cast.keys(f"coord/every/{cast.name}/runs/")) == 5, "five runs")

@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 COUNT = 2
 
@@ -27,21 +27,21 @@ class Latch(Story):
 
     roles = {"wait": wait, "count": count}
 
-    def _waits(self, cast: Cast) -> Actor:
+    def _waits(self, cast: Cast) -> Subprocess:
         waiter = cast.starts("wait")
         waiter.wait_for("waiting")
         return waiter
 
-    def _counts(self, cast: Cast, left: int) -> Actor:
+    def _counts(self, cast: Cast, left: int) -> Subprocess:
         counter = cast.starts("count")
         counter.wait_for(f"left {left}")
         return counter
 
-    def _passes(self, cast: Cast, waiter: Actor) -> None:
-        assert waiter.said("passed") is None
+    def _passes(self, cast: Cast, waiter: Subprocess) -> None:
+        assert waiter.printed_at("passed") is None
         self._counts(cast, 0).kill()
         waiter.wait_for("passed")
-        assert waiter.end() == 0, waiter.text
+        assert waiter.wait_for_exit() == 0, waiter.text
         cast.until_keys(2)
 
     def holder_killed(self, cast: Cast) -> None:
@@ -54,15 +54,15 @@ class Latch(Story):
         waiter = self._waits(cast)
         counter = self._counts(cast, 1)
         cast.restarts_server()
-        counter.tell("go")
+        counter.send_line("go")
         self._passes(cast, waiter)
 
     def cancelled(self, cast: Cast) -> None:
         first = self._waits(cast)
         second = self._waits(cast)
         first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
-        self._counts(cast, 1).tell("go")
+        assert first.wait_for_exit() != 0, first.text
+        self._counts(cast, 1).send_line("go")
         self._passes(cast, second)
 
 

@@ -4,7 +4,7 @@ import signal
 
 from coord.errors import AlreadyDone
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def migrate(stage: Stage) -> None:
@@ -27,23 +27,23 @@ class Once(Story):
 
     roles = {"migrate": migrate}
 
-    def _one_runs_one_waits(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_runs_one_waits(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         first = cast.starts("migrate")
         first.wait_for("have")
         second = cast.starts("migrate")
         cast.until_keys(3)  # the record and two queue entries
-        assert second.said("have") is None
+        assert second.printed_at("have") is None
         return first, second
 
-    def _is_seen_done(self, cast: Cast, waiter: Actor, word: str) -> None:
+    def _is_seen_done(self, cast: Cast, waiter: Subprocess, word: str) -> None:
         waiter.wait_for(f"done as {word}")
-        assert waiter.end() == 0, waiter.text
+        assert waiter.wait_for_exit() == 0, waiter.text
         cast.until_keys(1)
 
-    def _does(self, actor: Actor, word: str) -> None:
-        actor.tell(word)
+    def _does(self, actor: Subprocess, word: str) -> None:
+        actor.send_line(word)
         actor.wait_for("did")
-        assert actor.end() == 0, actor.text
+        assert actor.wait_for_exit() == 0, actor.text
 
     def holder_killed(self, cast: Cast) -> None:
         """The waiting process reruns the job."""
@@ -56,14 +56,14 @@ class Once(Story):
     def server_restarted(self, cast: Cast) -> None:
         first, second = self._one_runs_one_waits(cast)
         cast.restarts_server()
-        assert second.said("have") is None, "the job ran in two processes"
+        assert second.printed_at("have") is None, "the job ran in two processes"
         self._does(first, "one")
         self._is_seen_done(cast, second, "one")
 
     def cancelled(self, cast: Cast) -> None:
         first, second = self._one_runs_one_waits(cast)
         second.signal(signal.SIGINT)
-        assert second.end() != 0, second.text
+        assert second.wait_for_exit() != 0, second.text
         cast.until_keys(2)
         self._does(first, "one")
         self._is_seen_done(cast, cast.starts("migrate"), "one")

@@ -4,7 +4,7 @@ import signal
 from typing import Any
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.waiting import until
 
 SHARDS = 4
@@ -28,7 +28,7 @@ class Partitioner(Story):
 
     roles = {"member": member}
 
-    def _joins(self, cast: Cast) -> Actor:
+    def _joins(self, cast: Cast) -> Subprocess:
         actor = cast.starts("member")
         actor.wait_for("in")
         return actor
@@ -42,9 +42,9 @@ class Partitioner(Story):
     def _until_parts(self, cast: Cast, *parts: int) -> None:
         until(lambda: self._parts(cast) == list(parts), f"parts are {parts}")
 
-    def _leaves(self, actor: Actor) -> None:
-        actor.tell("")
-        assert actor.end() == 0, actor.text
+    def _leaves(self, actor: Subprocess) -> None:
+        actor.send_line("")
+        assert actor.wait_for_exit() == 0, actor.text
 
     def _rest(self, cast: Cast) -> None:
         cast.until_keys(0, f"coord/partitions/{cast.name}/")
@@ -64,7 +64,7 @@ class Partitioner(Story):
         first = self._joins(cast)
         self._until_parts(cast, 4)
         cast.restarts_server()
-        first.tell("what")
+        first.send_line("what")
         first.wait_for("owns 4")
         second = self._joins(cast)
         self._until_parts(cast, 2, 2)
@@ -79,7 +79,7 @@ class Partitioner(Story):
         second = self._joins(cast)
         self._until_parts(cast, 2, 2)
         first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
+        assert first.wait_for_exit() != 0, first.text
         self._until_parts(cast, 4)
         self._leaves(second)
         self._rest(cast)

@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def join(stage: Stage) -> None:
@@ -30,7 +30,7 @@ class Party(Story):
 
     roles = {"join": join, "watch": watch}
 
-    def _one_joins_one_watches(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_joins_one_watches(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         watches = cast.starts("watch")
         watches.wait_for("watching")
         joins = cast.starts("join")
@@ -38,9 +38,9 @@ class Party(Story):
         watches.wait_for("joined a")
         return joins, watches
 
-    def _leaves(self, joins: Actor, watches: Actor) -> None:
-        joins.tell("go")
-        assert joins.end() == 0, joins.text
+    def _leaves(self, joins: Subprocess, watches: Subprocess) -> None:
+        joins.send_line("go")
+        assert joins.wait_for_exit() == 0, joins.text
         watches.wait_for("left a")
 
     def holder_killed(self, cast: Cast) -> None:
@@ -51,16 +51,16 @@ class Party(Story):
     def server_restarted(self, cast: Cast) -> None:
         joins, watches = self._one_joins_one_watches(cast)
         cast.restarts_server()
-        assert watches.said("vanished") is None, "a server restart must not remove a member"
+        assert watches.printed_at("vanished") is None, "a server restart must not remove a member"
         self._leaves(joins, watches)
 
     def cancelled(self, cast: Cast) -> None:
         joins, watches = self._one_joins_one_watches(cast)
         joins.signal(signal.SIGINT)
-        assert joins.end() != 0
+        assert joins.wait_for_exit() != 0
         watches.wait_for("left a")
         watches.signal(signal.SIGINT)
-        assert watches.end() != 0
+        assert watches.wait_for_exit() != 0
         cast.until_keys(0, f"coord/parties/{cast.name}/")
 
 

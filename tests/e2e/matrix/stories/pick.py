@@ -4,7 +4,7 @@ import os
 import signal
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.waiting import until
 
 
@@ -34,7 +34,7 @@ class Pick(Story):
 
     roles = {"serve": serve, "call": call}
 
-    def _two_serve_one_calls(self, cast: Cast) -> tuple[Actor, Actor, Actor]:
+    def _two_serve_one_calls(self, cast: Cast) -> tuple[Subprocess, Subprocess, Subprocess]:
         calls = cast.starts("call")
         first = cast.starts("serve")
         second = cast.starts("serve")
@@ -43,16 +43,16 @@ class Pick(Story):
         until(lambda: self._picked(calls) == {first.pid, second.pid}, "both are called")
         return first, second, calls
 
-    def _picked(self, calls: Actor, times: int = 4) -> set[int]:
+    def _picked(self, calls: Subprocess, times: int = 4) -> set[int]:
         """Check that the next picks rotate through the processes."""
         begun = calls.stdout.text.count("asks ")
         for number in range(begun + 1, begun + times + 1):
-            calls.tell("go")
+            calls.send_line("go")
             calls.wait_for(f"{number} goes to ")
         lines = [line for line in calls.stdout.text.splitlines() if "goes to here:" in line]
         return {int(line.partition("here:")[2].rstrip(";")) for line in lines[-times:]}
 
-    def _only(self, serves: Actor, calls: Actor) -> None:
+    def _only(self, serves: Subprocess, calls: Subprocess) -> None:
         until(lambda: self._picked(calls) == {serves.pid}, "the other one is not called any more")
 
     def holder_killed(self, cast: Cast) -> None:
@@ -65,23 +65,23 @@ class Pick(Story):
         cast.server.kill()
         assert self._picked(calls) == {first.pid, second.pid}, "known instances must be picked during an outage"
         cast.server.start()
-        second.tell("go")
-        assert second.end() == 0, second.text
+        second.send_line("go")
+        assert second.wait_for_exit() == 0, second.text
         self._only(first, calls)
 
     def cancelled(self, cast: Cast) -> None:
         waits = cast.starts("call")
         waits_longer = cast.starts("call")
         for calls in (waits, waits_longer):
-            calls.tell("go")
+            calls.send_line("go")
             calls.wait_for("asks 1;")
         waits.signal(signal.SIGINT)
-        assert waits.end() != 0
-        assert waits_longer.said("goes to") is None
+        assert waits.wait_for_exit() != 0
+        assert waits_longer.printed_at("goes to") is None
         serves = cast.starts("serve")
         waits_longer.wait_for(f"1 goes to here:{serves.pid};")
         serves.signal(signal.SIGINT)
-        assert serves.end() != 0
+        assert serves.wait_for_exit() != 0
         cast.until_keys(0, f"coord/services/{cast.name}/")
 
 

@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def work(stage: Stage) -> None:
@@ -36,7 +36,7 @@ class Progress(Story):
 
     roles = {"work": work, "follow": follow}
 
-    def _one_works_one_follows(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_works_one_follows(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         follows = cast.starts("follow")
         follows.wait_for("following")
         works = cast.starts("work")
@@ -44,11 +44,11 @@ class Progress(Story):
         follows.wait_for("50.0 running")
         return works, follows
 
-    def _finishes(self, works: Actor, follows: Actor) -> None:
-        works.tell("go")
-        assert works.end() == 0, works.text
+    def _finishes(self, works: Subprocess, follows: Subprocess) -> None:
+        works.send_line("go")
+        assert works.wait_for_exit() == 0, works.text
         follows.wait_for("100.0 finished")
-        assert follows.end() == 0, follows.text
+        assert follows.wait_for_exit() == 0, follows.text
 
     def holder_killed(self, cast: Cast) -> None:
         works, follows = self._one_works_one_follows(cast)
@@ -63,15 +63,15 @@ class Progress(Story):
     def server_restarted(self, cast: Cast) -> None:
         works, follows = self._one_works_one_follows(cast)
         cast.restarts_server()
-        assert follows.said("vanished") is None, "a server restart must not remove a member"
+        assert follows.printed_at("vanished") is None, "a server restart must not remove a member"
         self._finishes(works, follows)
 
     def cancelled(self, cast: Cast) -> None:
         works, follows = self._one_works_one_follows(cast)
         works.signal(signal.SIGINT)
-        assert works.end() != 0
+        assert works.wait_for_exit() != 0
         follows.wait_for("50.0 failed")
-        assert follows.end() == 0, follows.text
+        assert follows.wait_for_exit() == 0, follows.text
         cast.until_keys(0, f"coord/progress/{cast.name}/live/")
 
 

@@ -4,7 +4,7 @@ import signal
 from urllib.parse import quote
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def have(stage: Stage) -> None:
@@ -18,19 +18,19 @@ def below(cast: Cast, place: str) -> str:
     return f"coord/queues/{quote(cast.name, safe='')}/{place}/"
 
 
-def one_has_one_waits(cast: Cast) -> tuple[Actor, Actor]:
+def one_has_one_waits(cast: Cast) -> tuple[Subprocess, Subprocess]:
     cast.client.queue(cast.name).put("first")
     first = cast.starts("have")
     first.wait_for("have first 1")
     second = cast.starts("have")
     cast.until_keys(1, below(cast, "line"))
-    assert second.said("have") is None
+    assert second.printed_at("have") is None
     return first, second
 
 
-def acknowledges(actor: Actor) -> None:
-    actor.tell("go")
-    assert actor.end() == 0, actor.text
+def acknowledges(actor: Subprocess) -> None:
+    actor.send_line("go")
+    assert actor.wait_for_exit() == 0, actor.text
 
 
 def is_done(cast: Cast) -> None:
@@ -64,7 +64,7 @@ class Handed(Story):
         """An interrupted consumer leaves the wait queue immediately, and the next job goes to another."""
         first, second = one_has_one_waits(cast)
         second.signal(signal.SIGINT)
-        assert second.end() != 0, second.text
+        assert second.wait_for_exit() != 0, second.text
         cast.until_keys(0, below(cast, "line"))
         cast.client.queue(cast.name).put("second")
         third = cast.starts("have")

@@ -4,7 +4,7 @@ import signal
 from typing import Any
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 from tests.support.waiting import until
 
 RATE = 3
@@ -32,23 +32,23 @@ class RateLimit(Story):
 
     roles = {"use": use}
 
-    def _two(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _two(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         both = cast.starts("use"), cast.starts("use")
         for each in both:
             each.wait_for("ready")
         self._gets(both[0], "first", True)
         return both
 
-    def _gets(self, actor: Actor, word: str, got: bool) -> None:
-        actor.tell(word)
+    def _gets(self, actor: Subprocess, word: str, got: bool) -> None:
+        actor.send_line(word)
         actor.wait_for(f"{word}: {got}")
 
-    def _are_used_up(self, cast: Cast, *actors: Actor) -> None:
+    def _are_used_up(self, cast: Cast, *actors: Subprocess) -> None:
         assert not limit(cast.client, cast.name).try_acquire()
         for actor in actors:
             self._gets(actor, "last", False)
-            actor.tell("go")
-            assert actor.end() == 0, actor.text
+            actor.send_line("go")
+            assert actor.wait_for_exit() == 0, actor.text
         until(lambda: not cast.keys(f"coord/rate-limits/{cast.name}/line/"), "no waiters")
 
     def holder_killed(self, cast: Cast) -> None:
@@ -71,10 +71,10 @@ class RateLimit(Story):
         first, second = self._two(cast)
         self._gets(second, "second", True)
         self._gets(second, "third", True)
-        first.tell("wait")
+        first.send_line("wait")
         first.wait_for("waits")
         first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
+        assert first.wait_for_exit() != 0, first.text
         self._are_used_up(cast, second)
 
 

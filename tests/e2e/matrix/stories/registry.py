@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def serve(stage: Stage) -> None:
@@ -28,16 +28,16 @@ class Registry(Story):
 
     roles = {"serve": serve, "look": look}
 
-    def _one_serves_one_looks(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_serves_one_looks(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         looks = cast.starts("look")
         serves = cast.starts("serve")
         serves.wait_for("registered")
         looks.wait_for("joined 10.0.0.1:80")
         return serves, looks
 
-    def _leaves(self, serves: Actor, looks: Actor) -> None:
-        serves.tell("go")
-        assert serves.end() == 0, serves.text
+    def _leaves(self, serves: Subprocess, looks: Subprocess) -> None:
+        serves.send_line("go")
+        assert serves.wait_for_exit() == 0, serves.text
         looks.wait_for("left 10.0.0.1:80")
 
     def holder_killed(self, cast: Cast) -> None:
@@ -48,16 +48,16 @@ class Registry(Story):
     def server_restarted(self, cast: Cast) -> None:
         serves, looks = self._one_serves_one_looks(cast)
         cast.restarts_server()
-        assert looks.said("left") is None, "a server restart must not deregister an instance"
+        assert looks.printed_at("left") is None, "a server restart must not deregister an instance"
         self._leaves(serves, looks)
 
     def cancelled(self, cast: Cast) -> None:
         serves, looks = self._one_serves_one_looks(cast)
         serves.signal(signal.SIGINT)
-        assert serves.end() != 0
+        assert serves.wait_for_exit() != 0
         looks.wait_for("left 10.0.0.1:80")
         looks.signal(signal.SIGINT)
-        assert looks.end() != 0
+        assert looks.wait_for_exit() != 0
         cast.until_keys(0, f"coord/services/{cast.name}/")
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from coord._core.coroutines import run_blocking
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 def one_more(found: Any) -> str:
@@ -42,17 +42,17 @@ class Stm(Story):
 
     roles = {"add": add}
 
-    def _adds(self, actor: Actor, number: int) -> None:
-        actor.tell("add")
+    def _adds(self, actor: Subprocess, number: int) -> None:
+        actor.send_line("add")
         actor.wait_for(f"made it {number}")
 
-    def _ends(self, actor: Actor) -> None:
-        actor.tell("")
-        assert actor.end() == 0, actor.text
+    def _ends(self, actor: Subprocess) -> None:
+        actor.send_line("")
+        assert actor.wait_for_exit() == 0, actor.text
 
-    def _hangs(self, cast: Cast) -> Actor:
+    def _hangs(self, cast: Cast) -> Subprocess:
         actor = cast.starts("add")
-        actor.tell("hang")
+        actor.send_line("hang")
         actor.wait_for("hangs")
         return actor
 
@@ -77,7 +77,7 @@ class Stm(Story):
         hanging = self._hangs(cast)
         other = cast.starts("add")
         hanging.signal(signal.SIGINT)
-        assert hanging.end() != 0, hanging.text
+        assert hanging.wait_for_exit() != 0, hanging.text
         self._adds(other, 1)
         self._ends(other)
 

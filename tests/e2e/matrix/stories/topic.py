@@ -3,7 +3,7 @@
 import signal
 
 from tests.e2e.matrix.story import Cast, Stage, Story
-from tests.e2e.support.actors import Actor
+from tests.e2e.support.subprocesses import Subprocess
 
 
 async def publish(stage: Stage) -> None:
@@ -28,7 +28,7 @@ class Topic(Story):
 
     roles = {"publish": publish, "read": read}
 
-    def _one_publishes_one_reads(self, cast: Cast) -> tuple[Actor, Actor]:
+    def _one_publishes_one_reads(self, cast: Cast) -> tuple[Subprocess, Subprocess]:
         reads = cast.starts("read")
         reads.wait_for("reading")
         publishes = cast.starts("publish")
@@ -36,9 +36,9 @@ class Topic(Story):
         reads.wait_for("read first")
         return publishes, reads
 
-    def _goes_on(self, publishes: Actor, *readers: Actor) -> None:
-        publishes.tell("go")
-        assert publishes.end() == 0, publishes.text
+    def _goes_on(self, publishes: Subprocess, *readers: Subprocess) -> None:
+        publishes.send_line("go")
+        assert publishes.wait_for_exit() == 0, publishes.text
         for reads in readers:
             reads.wait_for("read second")
 
@@ -56,7 +56,7 @@ class Topic(Story):
     def cancelled(self, cast: Cast) -> None:
         publishes, reads = self._one_publishes_one_reads(cast)
         reads.signal(signal.SIGINT)
-        assert reads.end() != 0
+        assert reads.wait_for_exit() != 0
         late = cast.starts("read")
         late.wait_for("read first")
         self._goes_on(publishes, late)

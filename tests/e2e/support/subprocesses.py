@@ -30,7 +30,7 @@ class Output:
         return "\n".join(line for _, line in self.lines)
 
 
-class Actor:
+class Subprocess:
     """A process whose output is recorded with timestamps.
 
     Parse `stdout`, because a warning may be logged at any time on a busy machine. `lines` and `text` have the lines of
@@ -39,12 +39,16 @@ class Actor:
     Args:
         words: The command.
         environment: Additional environment variables.
-        spoken_to: Whether `tell` will be used.
-        stdout_only: Whether `said` and `wait_for` ignore stderr, where a warning may contain any short word.
+        pipe_stdin: Whether `send_line` will be used.
+        stdout_only: Whether `printed_at` and `wait_for` ignore stderr, where a warning may contain any short word.
     """
 
     def __init__(
-        self, *words: str, environment: dict[str, str] | None = None, spoken_to: bool = False, stdout_only: bool = False
+        self,
+        *words: str,
+        environment: dict[str, str] | None = None,
+        pipe_stdin: bool = False,
+        stdout_only: bool = False,
     ) -> None:
         self.stdout = Output()
         self.stderr = Output()
@@ -55,7 +59,7 @@ class Actor:
         # An unbuffered `print` writes each argument separately. In a shared pipe, a warning could land between them.
         self._process = subprocess.Popen(
             words,
-            stdin=subprocess.PIPE if spoken_to else None,
+            stdin=subprocess.PIPE if pipe_stdin else None,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -96,22 +100,22 @@ class Actor:
     def text(self) -> str:
         return self._both.text
 
-    def said(self, text: str) -> float | None:
+    def printed_at(self, text: str) -> float | None:
         """Return the time at which a line containing `text` arrived, or None."""
         return next((when for when, line in self._searched.lines if text in line), None)
 
     def wait_for(self, text: str, seconds: float = 30.0) -> float:
         """Wait for a line containing `text`, and return the time at which it arrived."""
         with self._news:
-            self._news.wait_for(lambda: self.said(text) is not None, seconds)
-        when = self.said(text)
+            self._news.wait_for(lambda: self.printed_at(text) is not None, seconds)
+        when = self.printed_at(text)
         assert when is not None, f"{text!r} was not said within {seconds} s, but:\n{self._aborted()}"
         return when
 
-    def tell(self, word: str) -> None:
+    def send_line(self, line: str) -> None:
         """Write a line to the process's stdin."""
         assert self._process.stdin is not None
-        self._process.stdin.write(word + "\n")
+        self._process.stdin.write(line + "\n")
         self._process.stdin.flush()
 
     def signal(self, number: int) -> None:
@@ -121,7 +125,7 @@ class Actor:
         self._process.kill()
         self._process.wait()
 
-    def end(self, seconds: float = 30.0) -> int:
+    def wait_for_exit(self, seconds: float = 30.0) -> int:
         """Wait for the process to exit and return its exit code, which is negative for a signal."""
         try:
             code = self._process.wait(seconds)
@@ -155,14 +159,14 @@ class Actor:
                 pipe.close()
 
 
-def coord(*words: str, environment: dict[str, str] | None = None) -> Actor:
+def coord(*words: str, environment: dict[str, str] | None = None) -> Subprocess:
     """The `coord` command."""
-    return Actor(sys.executable, "-m", "coord.cli.main", *words, environment=environment)
+    return Subprocess(sys.executable, "-m", "coord.cli.main", *words, environment=environment)
 
 
-def python(code: str, *words: str, environment: dict[str, str] | None = None) -> Actor:
+def python(code: str, *words: str, environment: dict[str, str] | None = None) -> Subprocess:
     """A Python program."""
-    return Actor(sys.executable, "-W", "ignore", "-c", code, *words, environment=environment)
+    return Subprocess(sys.executable, "-W", "ignore", "-c", code, *words, environment=environment)
 
 
 def alive(pid: int) -> bool:
