@@ -16,6 +16,7 @@ Clients and stored data::
     direct_backend       a backend without a network or threads, for the unit tests of recipes
     blocked_calls        a call of each kind that watches from now, and the action that ends its wait
     raw_calls            protobuf calls that the client does not expose
+    plain_http           sends an HTTP request to a server's port
     v2_client            a client of the v2 API, and random histories that compare the server with etcd 3.4
     keys                 lists the keys that a test has left
     stored_jobs          fills a store with many keys or jobs

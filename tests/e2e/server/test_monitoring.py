@@ -10,7 +10,6 @@ import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from http.client import HTTPConnection
 
 import pytest
 import yaml
@@ -18,23 +17,13 @@ import yaml
 import coord
 from coord._wire.frames import PREFACE, SETTINGS
 from tests.support.authority import Authority
+from tests.support.plain_http import fetch
 from tests.support.servers import ROOT, Port, ServerProcess, running_cluster
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
 ALERTS = ROOT / "deploy" / "alerts.yaml"
-
-
-def fetch(address: str, path: str, body: str | None = None) -> tuple[int, str]:
-    """Status and body of the response; status 0 if nothing is listening."""
-    with closing(HTTPConnection(address, timeout=30)) as connection:
-        try:
-            connection.request("GET" if body is None else "POST", path, body)
-        except ConnectionRefusedError:
-            return 0, ""
-        response = connection.getresponse()
-        return response.status, response.read().decode()
 
 
 @pytest.fixture(scope="module")

@@ -18,9 +18,8 @@ from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.runtime.pending import Pending
 from coord.server.transport.handler_table import Context
-from tests.server.api.test_credentials import enable_users
-from tests.server.api.test_handlers import Bench, run
-from tests.server.transport.test_handler_table import FakeCall, FakeStream
+from tests.server.api.harness import Bench, enable_users, run
+from tests.server.transport.fakes import FakeCall, FakeStream
 
 PUT = {"request_put": {"key": b"k"}}
 LEADER = {"name": b"k", "key": b"k/7", "rev": 1, "lease": 7}

@@ -11,10 +11,10 @@ import h2.settings
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord.server.watch.stream import QUEUE_RESPONSES
-from tests.server.api.test_handlers import Bench, run
-from tests.server.transport import test_grpc_calls
+from tests.server.api.harness import Bench, run
+from tests.server.transport import grpc_client
 
-Client = test_grpc_calls.Bench
+Client = grpc_client.Bench
 CREATE = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 

@@ -21,7 +21,7 @@ from coord.server.membership.founding import Waiting
 from coord.server.peers.peer_pb2 import MembersResponse
 from coord.server.peers.protocol import Introduction
 from coord.server.replica.environment import Environment
-from tests.server.membership.test_founding import founder
+from tests.server.membership.founders import founder
 
 A = "http://a:1"
 B = "http://b:1"

@@ -23,7 +23,8 @@ from coord.server.peers.senders import IGNORED_EVENTS
 from coord.server.raft.consensus import Entry
 from coord.server.raft.messages import Kind, Message
 from coord.server.transport.certificates import Certificates
-from tests.server.api.test_peer_port import listener, until
+from tests.server.peers.fake_peer import listener
+from tests.server.waiting import until
 
 
 def _ignore(*_: Any) -> None:

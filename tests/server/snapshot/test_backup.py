@@ -25,8 +25,8 @@ from coord.server.snapshot import backup as backups
 from coord.server.snapshot.backup_file import open_backup, read_status, tree_parts
 from coord.server.snapshot.restore import restore
 from coord.server.state.entry_pb2 import MembershipChange
-from tests.server.api.test_peer_port import until as eventually
-from tests.server.test_three_members import put, run
+from tests.server.cluster import put, run
+from tests.server.waiting import until as eventually
 from tests.support.servers import Port
 from tests.support.waiting import until
 

@@ -13,7 +13,7 @@ from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
 from coord.server.transport.handler_table import ANONYMOUS, Context
 from tests.server.state.machine import Machine
-from tests.server.transport.test_handler_table import FakeCall
+from tests.server.transport.fakes import FakeCall
 
 
 def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseGrantRequest]:

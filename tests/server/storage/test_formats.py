@@ -20,6 +20,7 @@ from coord.server.storage.files import RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.server.storage.wal.format import FORMAT
 from coord.server.storage.wal.log import Wal
+from tests.server.storage.archives import unpack
 from tests.server.storage.wal_tools import METADATA, entry, new_log, open_log
 from tests.support.faulty_files import LossyFiles
 
@@ -46,15 +47,6 @@ def make(directory: Path) -> None:
     backend.seal(6, 3)
     backend.flush()
     backend.close()
-
-
-def unpack(fixture: Path, directory: Path) -> None:
-    """Create the files of a fixture."""
-    with tarfile.open(fixture) as archive:
-        if hasattr(tarfile, "data_filter"):
-            archive.extractall(directory, filter="data")
-        else:  # Debian 12's Python 3.11.2; the archive is trusted
-            archive.extractall(directory)
 
 
 @pytest.mark.parametrize("fixture", sorted(FIXTURES.glob("format-*.tar.gz")), ids=lambda path: path.name)

@@ -19,14 +19,11 @@ from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Scheduler
 from coord.server.transport import grpc_calls
 from coord.server.transport.grpc_calls import _TOO_SLOW, BatchedCall, StreamCall
-from coord.server.transport.grpc_server import GrpcServer
-from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context, Route, Table
+from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context
 from coord.server.transport.http2 import connection as http2
-from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.http2.stream import STREAM_WINDOW
-from tests.server.transport.http2.peer import HEADERS, Client
+from tests.server.transport.grpc_client import LIMIT, Bench, message
 
-LIMIT = 1000
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v")
 ANSWER = rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(revision=7))
 EVENT = rpc_pb2.WatchResponse(created=True)
@@ -37,59 +34,6 @@ Play = Callable[["Bench"], Coroutine[Any, Any, None]]
 def _no_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Process everything in one time slice, however slow the machine is."""
     monkeypatch.setattr(http2, "_SLICE_S", 60.0)
-
-
-class Bench(Client):
-    """A client of a server with one handler, on the running loop."""
-
-    def __init__(self, method: Any, handler: Any, **network: Any) -> None:
-        self.table = Table([Route(method, handler, batched=method is methods.LEASE_KEEP_ALIVE)])
-        self.path = method.path
-        self.broken: list[BaseException] = []
-        self.server = GrpcServer(
-            self.table, receive_bytes_max=LIMIT, keepalive=KeepalivePolicy(), on_error=self.broken.append
-        )
-        super().__init__(self.server, loop=asyncio.get_running_loop(), **network)
-        self.connect()
-
-    @property
-    def codes(self) -> dict[int, int]:
-        """Number of calls by status code."""
-        (route,) = self.table
-        return dict(route.metrics.codes)
-
-    def headers(self, *more: tuple[str, str]) -> list[tuple[str, str]]:
-        return [*((name, self.path if name == ":path" else value) for name, value in HEADERS), *more]
-
-    def call(self, request: Any, *more: tuple[str, str]) -> int:
-        return self.ask(message(request), self.headers(*more))
-
-    def begin(self, *requests: Any, **options: Any) -> int:
-        """Start a stream that stays open."""
-        stream_id = self.open(self.headers(*options.get("more", ())))
-        for request in requests:
-            self.h2.send_data(stream_id, message(request))
-        self.exchange()
-        return stream_id
-
-    def answers(self, stream_id: int, kind: Any) -> list[Any]:
-        body = self.body(stream_id)
-        found = []
-        while body:
-            size = 5 + int.from_bytes(body[1:5], "big")
-            found.append(kind.FromString(body[5:size]))
-            body = body[size:]
-        return found
-
-    async def turn(self, times: int = 5) -> None:
-        for _ in range(times):
-            await asyncio.sleep(0)
-            self.exchange()
-
-
-def message(request: Any) -> bytes:
-    raw = request if isinstance(request, bytes) else request.SerializeToString()
-    return b"\0" + len(raw).to_bytes(4, "big") + raw
 
 
 def play(method: Any, handler: Any, what: Play, **network: Any) -> None:

@@ -1,0 +1,87 @@
+"""An in-memory member whose API handlers are called without a transport."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused, Status
+from coord.server.api.cluster import ClusterApi
+from coord.server.api.kv import KvApi
+from coord.server.api.lease import LeaseApi
+from coord.server.api.maintenance import MaintenanceApi
+from coord.server.api.watch import WatchApi
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
+from coord.server.member import LocalMember
+from coord.server.runtime.pending import Pending
+from coord.server.transport.certificate_expiry import CertificateExpiry
+from coord.server.transport.handler_table import ANONYMOUS, Table
+from tests.server.transport.fakes import FakeCall
+
+
+class Bench:
+    """A member and its handler table, called as a transport would."""
+
+    def __init__(self, member: LocalMember, fatal: list[BaseException]) -> None:
+        self.member = member
+        self.fatal = fatal
+        self.replica = member.replica
+        self.state = member.state
+        self.table = Table(
+            [
+                *KvApi(member.replica, member.compaction_finished, max_txn_ops=4).routes(),
+                *LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS).routes(),
+                *WatchApi(member.replica, lambda _: ANONYMOUS, progress_interval_s=600).routes(),
+                *ClusterApi(member).routes(),
+                *MaintenanceApi(member, quota_bytes=7, expiry=CertificateExpiry(member.config)).routes(),
+            ]
+        )
+
+    async def call(self, method: methods.Method, request: Any) -> Any:
+        answer = self.table.unary(self.table.routes[method.path])(FakeCall(), request.SerializeToString())
+        if isinstance(answer, Pending):
+            answer = await answer
+        return method.response.FromString(answer) if isinstance(answer, bytes) else answer
+
+    async def refused(self, method: methods.Method, request: Any) -> Status:
+        with pytest.raises(Refused) as caught:
+            await self.call(method, request)
+        return caught.value.status
+
+    async def put(self, key: bytes, value: bytes = b"", lease: int = 0) -> pb.PutResponse:
+        answer = await self.call(methods.KV_PUT, pb.PutRequest(key=key, value=value, lease=lease))
+        assert isinstance(answer, pb.PutResponse)
+        return answer
+
+
+def run(scenario: Callable[[Bench], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with opened() as bench:
+            await asyncio.wait_for(scenario(bench), 20)
+
+    asyncio.run(main())
+
+
+@asynccontextmanager
+async def opened() -> AsyncIterator[Bench]:
+    fatal: list[BaseException] = []
+    member = open_member(ServerConfig(), asyncio.get_running_loop(), memory=True, on_fatal=fatal.append)
+    await member.start()
+    try:
+        yield Bench(member, fatal)
+    finally:
+        await member.stop()
+    assert fatal == []
+
+
+async def enable_users(bench: Bench) -> None:
+    bench.replica.propose(user_add=pb.AuthUserAddRequest(name="root"))
+    bench.replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
+    await bench.replica.propose(auth_enable=pb.AuthEnableRequest())

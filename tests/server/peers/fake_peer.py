@@ -1,0 +1,40 @@
+"""A peer port that records what a member sends to it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+
+from coord.server.peers.codec import decode_message
+from coord.server.raft.messages import Kind
+
+
+class Listener:
+    """Records what arrives at the address that a sender supplies."""
+
+    def __init__(self) -> None:
+        self.kinds: set[Kind] = set()
+        self.calls = 0
+        self.refusal = ""
+        self.url = ""
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.calls += 1
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):  # the server disconnects
+            await reader.readuntil(b"\r\n\r\n")
+            if self.refusal:
+                writer.write(f"HTTP/1.1 403 Forbidden\r\n\r\n{self.refusal}\n".encode())
+                return
+            writer.write(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+            while True:
+                size = int.from_bytes(await reader.readexactly(4))
+                self.kinds.add(decode_message(await reader.readexactly(size)).kind)
+
+
+@asynccontextmanager
+async def listener() -> AsyncIterator[Listener]:
+    made = Listener()
+    with closing(await asyncio.start_server(made.serve, "127.0.0.1", 0)) as server:
+        made.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        yield made

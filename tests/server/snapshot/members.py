@@ -1,0 +1,10 @@
+"""Cluster members for the tests of snapshot transfers."""
+
+from __future__ import annotations
+
+from coord._wire import rpc_pb2
+from coord.server.state.entry_pb2 import MembershipChange
+
+
+def added(member: int) -> MembershipChange:
+    return MembershipChange(kind=MembershipChange.ADD, member=rpc_pb2.Member(ID=member, isLearner=True))

@@ -1,0 +1,23 @@
+"""Waiting in asynchronous tests of the server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - the conditions have no events
+            await asyncio.sleep(0.005)
+
+
+async def turn(times: int = 3) -> None:
+    """Let the loop run scheduled callbacks."""
+    for _ in range(times):
+        await asyncio.sleep(0)
+
+
+def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(test(), 20))
