@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -13,7 +11,7 @@ import pytest
 import coord
 from coord.errors import LeaseLost
 from tests.conftest import make_server
-from tests.support import golang
+from tests.e2e.client.restoring import restore
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, retry_until_response, until
 
@@ -24,22 +22,6 @@ pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
 def etcd() -> Iterator[ServerProcess]:
     with make_server("etcd37") as server:
         yield server.start()
-
-
-def restore(etcd: ServerProcess, *, bump: bool = True) -> None:
-    """Stop the server, and replace its data with the snapshot."""
-    etcd.kill()
-    shutil.rmtree(etcd.data_dir)
-    command = (
-        f"{golang.program('etcdutl')}",
-        "snapshot",
-        "restore",
-        f"{etcd.home}/backup",
-        f"--data-dir={etcd.data_dir}",
-    )
-    identity = f"--initial-cluster=default={etcd.peer_url}", f"--initial-advertise-peer-urls={etcd.peer_url}"
-    revision = ("--bump-revision=1000000000", "--mark-compacted") if bump else ()
-    subprocess.run([*command, *identity, *revision], check=True)
 
 
 def locks(client: coord.Client, ttl: float) -> list[Any]:

@@ -12,7 +12,7 @@ import pytest
 import coord
 from coord.errors import JobFailed
 from tests.conftest import make_server
-from tests.e2e.server.test_upgrade import RELEASES, extract
+from tests.e2e.server.releases import RELEASES, extract
 from tests.support.servers import ETCD, leader_of, running_cluster
 from tests.support.waiting import PATIENCE, in_thread, retry_until_accepted, until
 

@@ -18,8 +18,8 @@ import coord
 from coord._backend.backend import Backend
 from coord.errors import ClusterReset, LeaseLost
 from tests.conftest import make_server
-from tests.e2e.client.test_etcd_restore import restore
-from tests.e2e.server.test_proxies import proxied
+from tests.e2e.client.restoring import restore
+from tests.e2e.server.proxies import proxied
 from tests.support import blocked_calls
 from tests.support.blocked_calls import TTL, Blocked, Prepare
 from tests.support.servers import ServerProcess

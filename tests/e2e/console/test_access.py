@@ -16,8 +16,8 @@ from starlette.testclient import TestClient
 import coord
 from coord.console import Console, lock_index
 from coord.types import Access
+from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import add_dead_job, contend
-from tests.e2e.console.test_http import hidden_fields, loaded, mounted
 from tests.support.authority import Authority
 from tests.support.cli import run_cli
 from tests.support.servers import ROOT, Port

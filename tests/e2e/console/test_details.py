@@ -9,8 +9,8 @@ import pytest
 
 import coord
 from coord.errors import JobLost
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section
 from tests.e2e.console.support import add_dead_job
-from tests.e2e.console.test_http import hidden_fields, loaded, mounted
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import until
 
@@ -21,14 +21,6 @@ pytestmark = pytest.mark.process
 def store(fresh_server) -> Iterator[coord.Client]:
     with coord.connect(fresh_server().endpoint) as client:
         yield client
-
-
-def section(page: str, title: str) -> str:
-    return page.partition(f'aria-label="{title}"')[2].partition("</section>")[0]
-
-
-def follow(browser, page: str, label: str) -> str:
-    return loaded(browser, html.unescape(re.findall(f'href="/ops/([^"]*)"[^>]*>{label}<', page)[0]))
 
 
 def test_a_job_has_a_page_with_its_payload_and_failures(store):

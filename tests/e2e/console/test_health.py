@@ -5,7 +5,7 @@ import re
 import pytest
 
 import coord
-from tests.e2e.console.test_http import loaded, mounted
+from tests.e2e.console.pages import loaded, mounted
 from tests.support.servers import leader_of, running_cluster
 from tests.support.waiting import PATIENCE, until
 

@@ -17,9 +17,8 @@ import pytest
 import coord
 from coord.console import timeline, times
 from coord.types import Access, HistoryEvent, Tenure
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section
 from tests.e2e.console.support import add_dead_job, contend
-from tests.e2e.console.test_details import follow, section
-from tests.e2e.console.test_http import hidden_fields, loaded, mounted
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 

@@ -7,22 +7,18 @@ import re
 import shlex
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from queue import SimpleQueue
-from typing import Any
 
 import httpx2
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
-from starlette.testclient import TestClient
 
 import coord
 from coord.cli.ui import _open_browser
-from coord.console import Console
 from coord.console.commands import connection_options
 from coord.types import Access
+from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import HTML, PAGES, add_dead_job, contend, hostile_data, sample_data, serve
 from tests.support.cli import run_cli
 from tests.support.waiting import PATIENCE, until
@@ -34,34 +30,6 @@ pytestmark = pytest.mark.process
 def store(fresh_server) -> Iterator[coord.Client]:
     with coord.connect(fresh_server().endpoint) as client:
         yield client
-
-
-@contextmanager
-def mounted(store: coord.Client, **options: Any) -> Iterator[TestClient]:
-    """A browser that has presented the token to a console mounted at /ops."""
-    console = Console(store.endpoints, **{"write": True, "show_values": True, **options})
-
-    @asynccontextmanager
-    async def lifespan(_):
-        async with console:
-            yield
-
-    with TestClient(Starlette(routes=[Mount("/ops", console)], lifespan=lifespan), "http://localhost/ops/") as browser:
-        assert console.token not in str(browser.get("", params={"token": console.token}).url)
-        yield browser
-
-
-def hidden_fields(page: str) -> dict[str, str]:
-    return {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', page)}
-
-
-def loaded(browser, path: str) -> str:
-    def finished() -> str | None:
-        response = browser.get(path)
-        assert response.status_code == 200, (path, response.text[-1500:])
-        return None if re.search("Loading…|Running checks…|Still scanning", response.text) else response.text
-
-    return until(finished, f"{path} has loaded")
 
 
 def test_a_value_that_a_running_process_would_reject_is_refused(store):

@@ -12,8 +12,8 @@ from pydantic import BaseModel, Secret, SecretStr
 import coord
 from coord.console.masking import MASK, Values, address
 from coord.console.schemas import SchemaIndex
+from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import PAGES, add_dead_job
-from tests.e2e.console.test_http import hidden_fields, loaded, mounted
 from tests.support.waiting import until
 
 

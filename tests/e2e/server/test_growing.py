@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 import shlex
-import threading
 import time
 
 import pytest
 
 from coord import Client
-from coord.errors import CoordError, RequestRefused
+from coord.errors import RequestRefused
 from coord.server.run.embedded import EmbeddedServer
+from tests.e2e.server.writer import Keeping
 from tests.e2e.support.registers import Recorder, is_linearizable
 from tests.e2e.support.subprocesses import coord
 from tests.support.etcdctl import Etcdctl, etcdctl
@@ -22,32 +22,6 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
-
-
-class Keeping:
-    """Keeps putting new keys and records those that were acknowledged."""
-
-    def __init__(self, endpoints: str) -> None:
-        self.acknowledged: list[str] = []
-        self._endpoints = endpoints
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def stop(self) -> None:
-        self._stop.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        with Client(self._endpoints, timeout=10) as client:
-            number = 0
-            while not self._stop.is_set():
-                number += 1
-                try:
-                    client.put(f"kept/{number}", "x")
-                except CoordError:
-                    continue
-                self.acknowledged.append(f"kept/{number}")
 
 
 def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:

@@ -21,12 +21,14 @@ import requests
 
 from coord import Client
 from coord.errors import CallTimeout, ClusterReset, Compacted, Unavailable
-from tests.e2e.server.test_growing import FAST, Keeping
+from tests.e2e.server.writer import Keeping
 from tests.support.faulty_cluster import hashes
 from tests.support.servers import ROOT, ServerProcess
 from tests.support.waiting import retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
+
+FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
 PATIENCE = 60.0
 VOLUME = "/var/lib/coord"

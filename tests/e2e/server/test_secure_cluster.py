@@ -20,7 +20,8 @@ from coord._client.user_folder import UserFolder
 from coord.cli.main import app
 from coord.console import Console
 from coord.errors import PermissionDenied, UsageError
-from tests.e2e.client import test_documents, test_inheritance
+from tests.e2e.client.docstring_examples import EXAMPLES, check_examples
+from tests.e2e.client.inheritance import check_children
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.cli import run_cli
 from tests.support.etcdctl import etcdctl
@@ -63,15 +64,11 @@ def shop(prod: Path) -> str:
     return (prod / "shop").as_uri()
 
 
-@pytest.mark.parametrize("name", [name for name in test_documents.EXAMPLES if name.startswith("_blocking")])
+@pytest.mark.parametrize("name", [name for name in EXAMPLES if name.startswith("_blocking")])
 def test_every_recipe_works_within_the_prefix(name: str, shop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     arguments = f"{shop!r}, namespace='shop/{name}/', timeout={PATIENCE}"
-    examples = [
-        doctest.Example(each.source.replace('"memory://"', arguments), each.want)
-        for each in test_documents.EXAMPLES[name]
-    ]
-    monkeypatch.setitem(test_documents.EXAMPLES, name, examples)
-    test_documents.test_examples_in_docstrings_run(name, monkeypatch)
+    examples = [doctest.Example(each.source.replace('"memory://"', arguments), each.want) for each in EXAMPLES[name]]
+    check_examples(name, examples, monkeypatch)
 
 
 def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
@@ -183,7 +180,7 @@ def test_an_incomplete_folder_is_an_error(prod: Path, name: str, tmp_path: Path)
     ids=["configured", "used on import"],
 )
 def test_child_processes_inherit_the_folder(shop: str, on_import: str, in_main: str, tmp_path: Path, monkeypatch):
-    test_inheritance.test_no_child_gets_its_parents_lock(shop, on_import, in_main, "busy " * 3, tmp_path, monkeypatch)
+    check_children(shop, on_import, in_main, "busy " * 3, tmp_path=tmp_path, monkeypatch=monkeypatch)
 
 
 @pytest.mark.real_etcd

@@ -17,6 +17,7 @@ import pytest
 import coord
 from coord.errors import RequestError
 from tests.conftest import make_server
+from tests.e2e.server.releases import RELEASES, extract
 from tests.support.servers import ETCD, ROOT, ServerFailed, ServerProcess
 from tests.support.waiting import in_thread, retry_until_accepted, until
 
@@ -24,17 +25,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-RELEASES = {"1.0.0": "0fc3def2", "1.1.0": "3b390cb3", "1.2.0": "72068abc"}
 PREVIOUS_FORMAT = "ec6ae190"  # has data version 3
-
-
-def extract(commit: str, directory: Path) -> None:
-    archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", commit, "coord", "recipes"], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(f"needs a clone with history; commit {commit} is missing: {archive.stderr.decode().strip()}")
-    subprocess.run(["tar", "x", "-C", directory], input=archive.stdout, check=True)
 
 
 @contextmanager
