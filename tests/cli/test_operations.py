@@ -26,7 +26,7 @@ from coord.cli.health_checks import health_check
 from coord.errors import CheckFailed
 from coord.server.run.embedded import EmbeddedServer
 from coord.server.transport import self_signed
-from tests.recipes.config.test_round_trip import JSON, MAPS
+from tests.recipes.config.strategies import JSON, MAPS
 from tests.support.cli import run_cli
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import PATIENCE, until

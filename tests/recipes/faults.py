@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -33,3 +34,10 @@ def place_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
     sandbox = Sandbox()
     monkeypatch.setattr("time.time", lambda: 1_700_000_000.0 + sandbox.clock.now())
     return sandbox
+
+
+def lose_from_a_thread(client: DirectBackend) -> None:
+    """Losses are reported from the keeper's thread."""
+    thread = threading.Thread(target=client.lose)
+    thread.start()
+    thread.join()

@@ -10,25 +10,14 @@ from unittest.mock import patch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.recipes._base.views.members import ChangeKind
 from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
-from coord.recipes.registry.instance import new_instance, parse_instance
+from coord.recipes.registry.instance import parse_instance
+from tests.recipes.base.instance_events import event, item
 from tests.support.direct_backend import Sandbox
 
 NAMES = "abcd"
-
-
-def item(name: str, says: int, revision: int) -> KeyValue:
-    made = new_instance("s", f"{name}:{says}", id=name)
-    return KeyValue(made.key, made._encode(), create_revision=revision, mod_revision=revision)
-
-
-def event(name: str, says: int | None, revision: int) -> WatchEvent:
-    if says is None:
-        return WatchEvent(EventKind.DELETE, KeyValue(item(name, 0, 0).key, mod_revision=revision))
-    return WatchEvent(EventKind.PUT, item(name, says, revision))
 
 
 def adds_up(reported: dict[bytes, str], changes: list[InstanceChange]) -> None:

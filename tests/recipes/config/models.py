@@ -105,3 +105,9 @@ def layers(model: Any, *below: Layer) -> Layers:
 
 def built(model: Any, **texts: str) -> Any:
     return layers(model).build({name.replace("__", "/"): text for name, text in texts.items()}).value
+
+
+@dataclass(frozen=True)
+class Tree:
+    name: str = ""
+    below: Tree | None = None

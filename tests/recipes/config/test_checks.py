@@ -21,8 +21,7 @@ from coord.recipes.config.checks import check_texts
 from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.schema import describe_rejection, schema_of
 from coord.recipes.config.sources import Layers, read_layers, schema_with_defaults
-from tests.recipes.config.models import Db, Everything, Level, Model, Typed, built
-from tests.recipes.config.test_schema import Tree
+from tests.recipes.config.models import Db, Everything, Level, Model, Tree, Typed, built
 
 pytestmark = pytest.mark.slow
 

@@ -21,12 +21,11 @@ from coord.errors import ConfigInvalid, UsageError
 from coord.integrations.pydantic_settings import live
 from tests.recipes.config.models import Colour, Db, Level, PydanticDb
 from tests.recipes.config.stepped import Client, config, stored
+from tests.recipes.config.strategies import FLOATS, JSON, MAPS, TEXT
 from tests.support.direct_backend import Sandbox
 
 pytestmark = pytest.mark.slow  # they try many inputs
 
-TEXT = st.text() | st.sampled_from(["5", "true", '"x"', "[]", "1e999", " 1"])
-FLOATS = st.floats(allow_nan=False, allow_infinity=False)
 BYTES = TEXT.map(str.encode)
 SECRETS = TEXT.map(pydantic.SecretStr)
 Tags = pydantic.RootModel[list[str]]
@@ -92,15 +91,6 @@ def test_an_ambiguous_value_is_refused_or_read_back_equal(model: Any, value: Any
         assert not isinstance(value, str)
     else:
         assert dict(current)["value"] == value
-
-
-NAMES = st.sampled_from(["a", "b", "", "/api/orders", "a/b"]) | st.text(max_size=3)
-JSON = st.recursive(
-    st.none() | st.booleans() | st.integers() | FLOATS | TEXT,
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(NAMES, inner, max_size=3),
-    max_leaves=6,
-)
-MAPS = st.dictionaries(NAMES, JSON, max_size=3)
 
 
 @pytest.mark.parametrize("model", [dict, model_of("dataclass", dict[str, Any])])

@@ -26,6 +26,7 @@ from tests.recipes.config.models import (
     Model,
     Port,
     PydanticDb,
+    Tree,
     Typed,
     built,
     layers,
@@ -210,12 +211,6 @@ def test_a_model_that_contains_itself() -> None:
     shape = schema_of(Tree)
     assert built(Tree, name="a", below='{"name":"b"}') == Tree("a", Tree("b"))
     assert isinstance(find_field(shape, "below"), Leaf)
-
-
-@dataclass(frozen=True)
-class Tree:
-    name: str = ""
-    below: Tree | None = None
 
 
 def test_dict_accepts_everything() -> None:

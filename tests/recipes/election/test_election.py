@@ -13,46 +13,13 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
 from coord.errors import ClusterReset, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
-from coord.ops import Delete, Put, Txn
+from coord.ops import Delete, Txn
 from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.election.candidacy import RoleReport
+from tests.recipes.election.helpers import Client, OtherCandidate, client_of, keys
 from tests.support.direct_backend import DirectBackend, Sandbox
-
-
-class Client(DirectBackend):
-    """A client that runs background tasks immediately."""
-
-    timeout: float | None = 5.0
-
-    def _background(self, program: Any, *, name: str) -> Any:
-        raise AssertionError(name)
-
-
-def client_of(sandbox: Sandbox) -> Client:
-    made = Client(sandbox, len(sandbox.clients) + 1)
-    sandbox.clients.append(made)
-    return made
-
-
-def keys(sandbox: Sandbox) -> list[bytes]:
-    return sorted(sandbox.server.keys(b"cron/"))
-
-
-class OtherCandidate:
-    """Add another client's candidate to the end of the queue."""
-
-    def __init__(self, sandbox: Sandbox, value: bytes) -> None:
-        self.client = client_of(sandbox)
-        session = self.client.keeper
-        self.key = b""
-        outcome: list[Any] = []
-        session.request_session(10, outcome.append)
-        self.client.keep()
-        self.key = b"cron/%x-1" % outcome[0].lease
-        sandbox.server.txn(Txn(then=(Put(self.key, value, outcome[0].lease),)))
-
 
 # --- leading
 

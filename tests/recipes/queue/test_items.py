@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 from coord import Queue
 from coord.errors import UsageError
-from tests.recipes.queue.test_queue import drain, mail_queue
+from tests.recipes.queue.helpers import drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
 

@@ -16,7 +16,7 @@ from coord import Queue, aio
 from coord.errors import CallTimeout, JobLost, NotOwner, OutcomeUnknown, QueueEmpty, UsageError
 from coord.ops import Txn
 from tests.recipes.faults import lose_responses
-from tests.recipes.queue.test_queue import ROOT, drain, mail_queue
+from tests.recipes.queue.helpers import ROOT, drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
 

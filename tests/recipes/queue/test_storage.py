@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.recipes.queue.test_queue import ROOT, drain, mail_queue
+from tests.recipes.queue.helpers import ROOT, drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
 

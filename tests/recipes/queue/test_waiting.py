@@ -10,7 +10,7 @@ from coord.errors import JobLost, JobNotFound, OutcomeUnknown, WaitTimeout
 from coord.ops import Get, Txn
 from coord.recipes.queue import producer
 from tests.recipes.faults import lose_responses
-from tests.recipes.queue.test_queue import drain, mail_queue
+from tests.recipes.queue.helpers import drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
 

@@ -13,7 +13,8 @@ from coord.errors import UsageError
 from coord.recipes.registry.discover import InstanceMirror
 from coord.recipes.registry.instance import LEAVING, Instance, new_instance
 from coord.recipes.registry.panic_mode import PanicMode
-from tests.recipes.registry.test_registry import client_of, registered
+from tests.recipes.clients import client_of
+from tests.recipes.registry.helpers import registered
 from tests.support.direct_backend import Sandbox
 
 

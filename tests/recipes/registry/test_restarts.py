@@ -9,7 +9,7 @@ from coord.ops import Delete, Txn
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, new_instance
-from tests.recipes.registry.test_view_file import Client, addresses, catches_up, register
+from tests.recipes.registry.stepped import Client, addresses, catches_up, register
 from tests.support.direct_backend import Sandbox, registration_of
 
 

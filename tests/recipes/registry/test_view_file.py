@@ -13,56 +13,11 @@ from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, RequestRefused, Unavailable
 from coord.recipes._base.views.members import ChangeKind
 from coord.recipes._blocking.registry.discover import View
-from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance
-from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
+from tests.recipes.registry.stepped import Client, addresses, catches_up, register
+from tests.support.direct_backend import Sandbox, registration_of
 
 DOWN = [Unavailable("no server")] * 30
-
-
-class Handle:
-    """A background task that the test may run."""
-
-    def __init__(self, name: str, program: Any) -> None:
-        self.name = name
-        self.program = program
-
-    def stop(self) -> None:
-        """Do nothing: the task is not running."""
-
-
-class Client(DirectBackend):
-    """A client whose background tasks are run by the test."""
-
-    handle: type[Handle] = Handle
-
-    def __init__(self, sandbox: Sandbox, number: int = 1) -> None:
-        super().__init__(sandbox, number)
-        self.handles: list[Handle] = []
-
-    def _background(self, program: Any, *, name: str) -> Any:
-        self.handles.append(self.handle(name, program))
-        return self.handles[-1]
-
-
-def register(sandbox: Sandbox, address: str, **facts: Any) -> Registration:
-    sandbox.clients.append(Client(sandbox, 50 + len(sandbox.clients)))
-    return registration_of(sandbox.clients[-1], new_instance("s", address, id=address[0], **facts), 10).settle()
-
-
-def addresses(view: Any) -> list[str]:
-    return [each.address for each in view.instances]
-
-
-def catches_up(view: Any) -> None:
-    """Return the state that the background task would see now."""
-    following = view._following
-    following.follower.move(view._client._backend)
-    try:
-        run_blocking(following.follower.next(view._client.now() + 1.0))
-    except CallTimeout:
-        return
-    following.notify()
 
 
 def saved(view: Any) -> None:

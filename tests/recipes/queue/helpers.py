@@ -1,0 +1,29 @@
+"""Filling and emptying the queue "mail" on the in-process backend."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coord import Queue
+from coord.errors import QueueEmpty
+from tests.support.direct_backend import Sandbox
+
+ROOT = b"coord/queues/mail/"
+
+
+def mail_queue(sandbox: Sandbox, *items: object, **options: Any) -> Queue:
+    mail = Queue(sandbox.client(), "mail", ttl=600, **options)
+    for item in items:
+        mail.put(item)
+    return mail
+
+
+def drain(mail: Queue, limit: int = 1000) -> list[Any]:
+    items: list[Any] = []
+    while len(items) < limit:
+        try:
+            with mail.take(timeout=0) as job:
+                items.append(job.item)
+        except QueueEmpty:
+            break
+    return items

@@ -1,0 +1,22 @@
+"""Registering and removing instances of the service "s"."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coord._core.model import DEFAULT
+from coord.ops import Delete, Txn
+from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.instance import new_instance, service_prefix
+from tests.support.direct_backend import Sandbox, registration_of
+
+TTL = 10
+
+
+def registered(client: Any, *, ttl: Any = TTL, **facts: Any) -> Registration:
+    timeout = facts.pop("timeout", DEFAULT)
+    return registration_of(client, new_instance("s", facts.pop("address", "a:1"), **facts), ttl, timeout=timeout)
+
+
+def leave(sandbox: Sandbox, name: str) -> None:
+    sandbox.server.txn(Txn(then=(Delete(service_prefix("s") + name.encode()),)))
