@@ -122,20 +122,26 @@ def main() -> int:
     except GoMissing as missing:
         print(f"skipped, NO TEST RAN: {missing}")
         return int(os.environ.get("CI") == "true")
+
     if options.build:
         return 0
+
     suites = {name: suite for suite in SUITES for name in _names(suite, sources)}
     if unknown := set(options.names) - set(suites):
         sys.exit(f"no such test: {', '.join(sorted(unknown))}")
     applicable = [name for name in suites if not _reason(NOT_APPLICABLE, name)]
     names = options.names or (applicable if options.all else SELECTION)
+
     with ThreadPoolExecutor(options.jobs) as pool:
         results = dict(zip(names, pool.map(lambda name: _run(suites[name], name, sources), names), strict=True))
+
+    # A busy machine can make some tests fail, so these get a second run on their own.
     for name in _unexpected(results):
         print(f"=== {name}: the end of its output ===\n{_output(name)[-2000:]}")
         if reason := _reason(REPEATED, name):
             print(f"=== {name} is repeated alone. {reason} ===")
             results[name] = _run(suites[name], name, sources)
+
     counts = {suite: Counter(word for name, word in results.items() if suites[name] == suite) for suite in SUITES}
     print("; ".join(f"{suite}: {_rate(count)}" for suite, count in counts.items() if count))
     return int(bool(_unexpected(results)))
@@ -178,11 +184,14 @@ def _prepare() -> Path:
         link.parent.mkdir(parents=True, exist_ok=True)
         link.unlink(missing_ok=True)
         link.symlink_to(program(name))
+
     server = HOME / "bin" / "etcd"
     server.write_text(_ETCD.format(root=ROOT, python=sys.executable, version=ETCD_VERSION))
     server.chmod(0o755)
+
     for suite in SUITES:
         program(f"{suite}.test")
+
     listing = ("go", "list", "-m", "-f", "{{.Dir}}", "go.etcd.io/etcd/tests/v3")
     return Path(
         subprocess.run(listing, cwd=MODULES / NEWEST, capture_output=True, text=True, check=True).stdout.strip()
@@ -201,6 +210,7 @@ def _run(suite: str, name: str, sources: Path) -> str:
     shutil.rmtree(home, ignore_errors=True)
     (home / suite).mkdir(parents=True)
     (home / "fixtures").symlink_to(sources / "fixtures")  # the tests look for ../fixtures
+
     test = (program(f"{suite}.test"), "-test.v", "-test.run", f"^{name}$", "-bin-dir", HOME / "bin")
     with (home / "output").open("w") as output, contextlib.suppress(subprocess.TimeoutExpired):
         subprocess.run(
@@ -212,6 +222,7 @@ def _run(suite: str, name: str, sources: Path) -> str:
             timeout=LIMIT_S,
             check=False,
         )
+
     found = re.search(rf"^--- (PASS|SKIP): {name} ", _output(name), re.MULTILINE)
     word = {"PASS": "passed", "SKIP": "skipped"}[found[1]] if found else "failed"
     print(f"{word:8} {time.monotonic() - began:4.0f}s  {suite}/{name}  {_reason(FAILING, name)}".rstrip(), flush=True)

@@ -50,11 +50,14 @@ def outcome(case: ElementTree.Element) -> str:
 
 def main() -> None:
     outcomes = run()
+
     if len(outcomes) != CASES:
         sys.exit(f"h2spec ran {len(outcomes)} cases instead of {CASES}")
+
     expected = dict.fromkeys(EXPECTED_FAILURES, "failed") | dict.fromkeys(EXPECTED_SKIPS, "skipped")
     if unexpected := [f"{case} {found}" for case, found in outcomes.items() if found != expected.get(case, "passed")]:
         sys.exit(f"unexpected results: {', '.join(unexpected)}")
+
     print("All results are as expected; tests/e2e/h2spec.py explains the failures.")
 
 

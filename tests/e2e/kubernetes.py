@@ -118,8 +118,10 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
         key = home / "key.pem"
         tokens = home / "tokens"
         log = home / "log"
+
         subprocess.run(["openssl", "genpkey", "-algorithm", "RSA", "-out", key], check=True, capture_output=True)
         tokens.write_text('secret,tester,1,"system:masters"\n')  # this group is not rate-limited
+
         command = [
             *(sys.executable, "-m", "coord._system.launch", "exec", str(os.getpid())),  # exits with this process
             str(program),
@@ -135,8 +137,10 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
             f"--token-auth-file={tokens}",
             "--disable-admission-plugins=ServiceAccount",  # a controller would have to create the accounts
         ]
+
         with open(log, "wb") as output:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+
         server = ApiServer(members, f"https://127.0.0.1:{port.number}", home / "apiserver.crt")
         try:
             until(server.is_ready, "kube-apiserver is ready", START_SECONDS)
@@ -196,6 +200,7 @@ async def measure_round(maps: ConfigMaps) -> dict[str, float]:
         began = time.monotonic()
         await by_clients(request, names)
         speeds[f"{verb}, requests per second"] = OBJECTS / (time.monotonic() - began)
+
     seen = await watching
     for name in names:
         happened = [what for what, which in seen if which == name]
@@ -223,9 +228,11 @@ async def lose_leader(maps: ConfigMaps, leader: ServerProcess) -> dict[str, floa
     asyncio.get_running_loop().call_at(killed_at, leader.signal, signal.SIGKILL)
     endless = (f"object-{number}" for number in itertools.count())
     await by_clients(create, itertools.takewhile(lambda _: time.monotonic() < end, endless))
+
     lost = created.keys() - set(await maps.names(page=1000))
     assert not lost, f"{len(lost)} objects were acknowledged and are lost"
     assert max(created.values()) > killed_at + SECONDS_AFTER_KILL / 2, "writes did not resume without the leader"
+
     moments = [killed_at, *sorted(moment for moment in created.values() if moment > killed_at), end]
     return {
         "leader killed: longest pause, s": max(later - earlier for earlier, later in itertools.pairwise(moments)),
@@ -240,10 +247,12 @@ async def compare(on_coord: ApiServer, on_etcd: ApiServer) -> None:
         both = ConfigMaps(first), ConfigMaps(second)
         for maps in both:
             await check_conflicts(maps)
+
         # Alternate, so that background load affects both equally.
         rounds = [[await measure_round(maps) for maps in both] for _ in range(ROUNDS)]
         leaders = leader_of(on_coord.members), leader_of(on_etcd.members)
         pauses = [await lose_leader(maps, leader) for maps, leader in zip(both, leaders, strict=True)]
+
     print(f"{'':36}{'coord':>8}{'etcd 3.7':>10}{'ratio':>8}")
     for name in rounds[0][0]:
         coord, etcd = (statistics.median(pair[which][name] for pair in rounds) for which in (0, 1))

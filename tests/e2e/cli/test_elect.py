@@ -24,16 +24,20 @@ def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes
     with elect(server, "-l", name) as looking, elect(server, name, "first") as first:
         first.wait_for("first")
         looking.wait_for("first")
+
         with elect(server, name, "second", "--ttl", "3") as second:
             with coord_client.connect(server.endpoint) as client:
                 until(lambda: len(client.election(name).candidates()) == 2, "the second stands")
             assert second.printed_at("second") is None
+
             first.signal(signal.SIGTERM)
             assert first.wait_for_exit() == 143, first.text
             second.wait_for("second")
             looking.wait_for("second")
+
             second.signal(signal.SIGINT)
             second.wait_for_exit()
+
         assert [line for _, line in looking.lines if not line.startswith(name)] == ["first", "second"]
 
 
@@ -41,8 +45,11 @@ def test_not_in_time_is_code_75_and_lost_is_76(server: ServerProcess, prefix: by
     name = prefix.decode() + "busy"
     with elect(server, name, "first", "--ttl", "2") as first:  # it renews its lease every second
         first.wait_for("first")
+
         with elect(server, name, "second", "--timeout", "0.2") as second:
             assert second.wait_for_exit() == 75, second.text
+
+        # Take the leadership away from the running command.
         with coord_client.connect(server.endpoint) as client:
             leader = client.election(name).leader()
             assert leader is not None
@@ -55,5 +62,6 @@ def test_json_and_wrong_words(server: ServerProcess, prefix: bytes) -> None:
     with elect(server, "-l", name, "-w", "json") as looking:
         looking.wait_for("{")
         assert json.loads(looking.stdout.lines[0][1]) == {"kvs": [], "count": 0}
+
     with elect(server, "-l", name, "value") as wrong:
         assert wrong.wait_for_exit() == 2

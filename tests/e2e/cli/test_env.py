@@ -14,7 +14,10 @@ from tests.conftest import make_server
 from tests.e2e.support.subprocesses import coord as command
 from tests.support.servers import ServerProcess
 
+# A command that prints its process ID and DB_URL, and exits with 3 on SIGTERM.
 PRINTS = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
+
+# A command that needs two signals to stop. The number of the second one is its exit code.
 STOPS_SLOWLY = """
 import os, signal, sys
 numbers = {signal.SIGTERM, signal.SIGINT, signal.SIGQUIT}
@@ -37,9 +40,11 @@ def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, 
     client.put("/app/binary", b"\0")
     client.put("/app/db", "a key with keys below it")
     client.put("/app/secret", b"\xff")
+
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--", "sh", "-c", PRINTS)
     with command(*words) as process:
         process.wait_for(f"pid {process.pid} postgres://db1")  # it has replaced the coord process
+
         process.signal(signal.SIGTERM)
         assert process.wait_for_exit() == 3, process.text
 
@@ -49,9 +54,11 @@ def test_it_restarts_a_command_when_a_key_changes(server: ServerProcess, prefix:
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
     with command(*words, "--", "sh", "-c", PRINTS) as process:
         process.wait_for("db1")
+
         client.put("/app/db/url", "db2")
         process.wait_for("db2")
         assert "ended" in process.text
+
         process.signal(signal.SIGTERM)
         assert process.wait_for_exit() == 3, process.text
 
@@ -60,9 +67,12 @@ def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
     with make_server("bundled").start() as server:
         with coord.connect(server.endpoint, timeout=20) as client:
             client.put("/app/db/url", "db1")
+
         words = ("--endpoints", server.endpoint, "env", "/app/", "--restart", "--")
         with command(*words, "sh", "-c", 'echo "started [$DB_URL] [$LEVEL]"; exec sleep 600') as process:
             process.wait_for("[db1] []")
+
+            # Keys that the server has lost keep their last values, and do not restart the command.
             server.kill()
             server.lose_data()
             server.start()
@@ -73,6 +83,8 @@ def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
                 client.put("/app/db/url", "db2")
                 process.wait_for("[db2] [info]")
                 assert process.text.count("started") == 3
+
+                # Keys that are deleted on purpose are removed from the environment.
                 client.delete("/app/", prefix=True)
                 process.wait_for("[] []")
 
@@ -85,10 +97,13 @@ def test_a_signal_during_a_restart_ends_it(
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
     with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
         process.wait_for("db1")
+
+        # The change begins a restart. The signal arrives while the old command is still stopping.
         client.put("/app/db/url", "db2")
         process.wait_for("stopping")
         process.signal(number)
         assert process.wait_for_exit() == number, process.text
+
         assert "db2" not in process.text
 
 
@@ -99,10 +114,13 @@ def test_a_change_does_not_signal_a_command_that_is_stopping(
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
     with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
         process.wait_for("db1")
+
         process.signal(signal.SIGTERM)
         process.wait_for("stopping")
+
         client.put("/app/db/url", "db2")
         threading.Event().wait(0.5)  # time for a second SIGTERM, which many programs take as an order to abort
+
         process.signal(signal.SIGQUIT)
         assert process.wait_for_exit() == signal.SIGQUIT, process.text
 

@@ -72,24 +72,30 @@ def populate(client: coord.Client, name: str, stack: ExitStack) -> None:
     client.drains("orders").add("127.0.0.1:8080", reason="upgrade")
     Path("app.yaml").write_text("level: warning")
     Path("proxy.conf.j2").write_text("{{ services() }}")
+
     if name.startswith("jobs"):
         job = client.every("1h", name="cleanup")(lambda: None).start()
         stack.callback(job.stop)
         until(lambda: client.inventory().jobs, "the job is known")
+
     if name.startswith(("user", "role")):
         client.auth.add_role("shop")
         client.auth.grant("shop", "shop/", prefix=True)
         client.auth.add_user("shop")
         client.auth.grant_role("shop", "shop")
+
     if name.startswith("snapshot"):
         client.maintenance.snapshot("backup.db")
+
     if name.startswith(("cluster add", "cluster remove", "cluster renew")):
         app.main(
             ["cluster", "init", "prod", "a=127.0.0.1:1", "b=127.0.0.1:11", "c=127.0.0.1:21"], standalone_mode=False
         )
+
     if name == "recover":
         with EmbeddedServer("data"):
             pass
+
     if name == "auth disable":
         client.auth.add_user("root", "secret")
         client.auth.grant_role("root", "root")
@@ -108,9 +114,9 @@ def adapt(example: str, name: str, client: coord.Client, url: str) -> str:
         example = re.sub("[0-9a-f]{16}", f"{client.members()[0].id:x}", example)
     if name in ("member promote", "member update", "member remove"):
         example = re.sub("[0-9a-f]{16}", f"{client.maintenance.add_member(['http://127.0.0.1:1']).id:x}", example)
-    example = (
-        example.replace("--port 2379", f"--port {free_cluster_port()}").replace(":2380", ":2").replace(":2390", ":3")
-    )
+
+    example = example.replace("--port 2379", f"--port {free_cluster_port()}")
+    example = example.replace(":2380", ":2").replace(":2390", ":3")
     return example.replace("127.0.0.1:2379", url.removeprefix("http://"))
 
 
@@ -124,17 +130,23 @@ def test_the_example_works(name: str, url: str, tmp_path: Path, monkeypatch: pyt
         "COORD_ENDPOINTS": url,
         "COORD_LOCAL_DIR": str(tmp_path / "local"),
     }
+
     with coord.connect(url, timeout=30) as client, ExitStack() as stack:
         populate(client, name, stack)
         script = adapt(EXAMPLES[name], name, client, url)
+
         if name not in RUNS_UNTIL_INTERRUPTED:
             shell = stack.enter_context(Subprocess("bash", "-ec", script, environment=environment))
-            assert shell.wait_for_exit(60) == (name in FAILS), shell.text
+            expected_code = 1 if name in FAILS else 0
+            assert shell.wait_for_exit(60) == expected_code, shell.text
             assert FAILS.get(name, "") in shell.text
             return
+
         expected, arguments = RUNS_UNTIL_INTERRUPTED[name]
-        script = f"exec {script} {arguments.format(port=stack.enter_context(closing(Port())).number)}"
+        port = stack.enter_context(closing(Port()))
+        script = f"exec {script} {arguments.format(port=port.number)}"
         shell = stack.enter_context(Subprocess("bash", "-c", script, environment=environment))
         shell.wait_for(expected, 60)
+
         shell.signal(signal.SIGINT)
         assert shell.wait_for_exit(60) in (0, 130, -signal.SIGINT), shell.text

@@ -27,11 +27,13 @@ SAY = str(Path(__file__).parents[1] / "support" / "say.py")
 
 
 def under_lock(server: ServerProcess, name: str, who: str, seconds: float, *options: str) -> Subprocess:
+    """Start `coord lock` with a command that prints "in WHO PID", sleeps for `seconds`, and prints "out WHO"."""
     words = ("--endpoints", server.endpoint, "lock", *options, name, "--", sys.executable, SAY, who, str(seconds))
     return coord(*words)
 
 
 def contenders(server: ServerProcess, name: str) -> int:
+    """Return the number of clients that hold the lock or wait for it."""
     with coord_client.connect(server.endpoint) as client:
         return client.range(name + "/", prefix=True, count_only=True).count
 
@@ -45,13 +47,17 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
     name = prefix.decode() + "killed"
     with under_lock(server, name, "a", 60, "--ttl", "3") as holder:
         holder.wait_for("in a")
-        command = int(next(line for _, line in holder.stdout.lines if line.startswith("in a")).split()[2])
+        announcement = next(line for _, line in holder.stdout.lines if line.startswith("in a"))
+        command = int(announcement.split()[2])
+
         with under_lock(server, name, "b", 0.1, "--ttl", "3") as waiter:
             time.sleep(0.5)
             assert waiter.printed_at("in b") is None
+
             killed = time.monotonic()
             holder.kill()
             until(lambda: not alive(command), "the command dies too", 5)
+
             # The TTL, plus the server's half-second check interval, plus a margin for a loaded machine.
             assert waiter.wait_for("in b") - killed < 3 + 0.5 + 3
             assert waiter.wait_for_exit() == 0
@@ -62,9 +68,13 @@ def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, p
     environment = {"ETCDCTL_ENDPOINTS": server.target}
     with under_lock(server, name, "ours", 1.5) as ours:
         ours.wait_for("in ours")
+
         with Subprocess(etcdctl, "lock", name, sys.executable, SAY, "theirs", "1.5", environment=environment) as theirs:
             theirs.wait_for("in theirs")
+
+            # `wait_for` returns the time at which the line was read.
             assert ours.wait_for("out ours") <= theirs.wait_for("in theirs") + 0.05
+
             with under_lock(server, name, "again", 0.1) as again:
                 again.wait_for("in again")
                 assert theirs.wait_for("out theirs") <= again.wait_for("in again") + 0.05
@@ -93,11 +103,13 @@ def test_exit_codes_of_a_busy_lock_and_of_a_missing_command(server: ServerProces
     name = prefix.decode() + "busy"
     with under_lock(server, name, "a", 30) as holder:
         holder.wait_for("in a")
+
         with under_lock(server, name, "b", 0, "--no-wait") as other:
             assert other.wait_for_exit() == 75, other.text
         with under_lock(server, name, "c", 0, "--timeout", "0.3") as other:
             assert other.wait_for_exit() == 75, other.text
             assert "it is held by MainThread" in other.text
+
     with coord("--endpoints", server.endpoint, "lock", name + "2", "--", "no-such-command-anywhere") as process:
         assert process.wait_for_exit() == 127
 
@@ -107,13 +119,16 @@ def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess,
     name = prefix.decode() + f"given-up-{number}"
     with under_lock(server, name, "a", 60) as holder:
         holder.wait_for("in a")
+
         with under_lock(server, name, "b", 0) as waiter:
             until(lambda: contenders(server, name) == 2, "two stand in line")
             waiter.signal(number)
             assert waiter.wait_for_exit(10) in (130, 143)
+
         # If the key had been left behind, this process would wait for the dead one's lease to expire.
         with under_lock(server, name, "c", 0) as third:
             until(lambda: contenders(server, name) >= 2, "it stands in line")
+
             holder.signal(signal.SIGTERM)
             holder.wait_for_exit(10)
             ended = time.monotonic()
@@ -127,9 +142,12 @@ def test_a_holder_that_was_suspended_too_long_ends_its_command(
     name = prefix.decode() + "frozen"
     with under_lock(server, name, "a", 60, "--ttl", "2") as holder:
         holder.wait_for("in a")
+
+        # The holder is suspended until its lease has expired and another process has the lock.
         holder.signal(signal.SIGSTOP)
         with under_lock(server, name, "b", 0.1, "--ttl", "2") as other:
             other.wait_for("in b")
+
         holder.signal(signal.SIGCONT)
         assert holder.wait_for_exit() == 76, holder.text
         assert "lost" in holder.text
@@ -150,12 +168,16 @@ def test_the_command_is_ended_before_the_lease_expires(
 ) -> None:
     server = fresh_server()
     mark = tmp_path / "mark"
+
+    # The shell ignores SIGTERM. Its child creates the file `mark` when it is asked to stop.
     stubborn = f"trap '' TERM; {sys.executable} {SAY} a 60 {mark}; sleep 60"
     with coord("--endpoints", server.endpoint, "lock", "--ttl", "4", "gone", "--", "sh", "-c", stubborn) as holder:
         holder.wait_for("in a")
+
         server.kill()
         # Its lease lives for four seconds after the last renewal, which was before the kill.
         until(lambda: not processes_under("gone"), "the command to be killed", 4 + 2)
+
         assert holder.wait_for_exit(20) == 76, holder.text
         assert not holder.stderr.text.endswith("was lost: "), "the message lacks the cause of the loss"
         assert mark.exists(), "the command was not asked to end first"
@@ -169,8 +191,10 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
     with coord("--endpoints", server.endpoint, "lock", name, "--", "sh", "-c", family) as holder:
         holder.wait_for("ready")
         until(lambda: len(processes_under(name)) == 6, "the launcher, two shells and three others to run")
+
         holder.signal(number)
         holder.wait_for_exit()
+
         if number == signal.SIGKILL:  # the children are orphaned in that case
             until(lambda: not processes_under(name), "the kernel and the launcher to end them", 5)
         assert not processes_under(name)
@@ -186,6 +210,7 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGTERM)
         assert launcher.wait_for_exit(10) == 128 + signal.SIGTERM
+
         assert not alive(int(launcher.stdout.text.split()[1]))
 
 
@@ -202,6 +227,7 @@ def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGINT)
         assert launcher.wait_for_exit(10) == 3
+
         background = int(launcher.stdout.text.split()[1])
         assert alive(background)
         os.kill(background, signal.SIGKILL)
@@ -212,18 +238,23 @@ def test_job_control_in_a_terminal(server: ServerProcess, prefix: bytes) -> None
     bash = shutil.which("bash")
     if script is None or bash is None:
         pytest.skip("script or bash is missing: apt-get install bsdutils bash")
+
     name = prefix.decode() + "jobs"
     with Subprocess(script, "-qec", f"{bash} --norc -i", "/dev/null", pipe_stdin=True) as shell:
         command = "sh -c 'while read word; do echo read-$word; done'"
         shell.send_line(f"{sys.executable} -m coord --endpoints {server.endpoint} lock {name} -- {command}")
         until(lambda: processes_under(name), "the command to run")
+
         shell.send_line("one")
         shell.wait_for("read-one")
+
+        # Suspend the job with Ctrl-Z, and continue it.
         shell.send_line("\x1a")
         shell.wait_for("Stopped")
         shell.send_line("fg")
         shell.send_line("two")
         shell.wait_for("read-two")
+
         shell.kill()  # as if the terminal was closed
         until(lambda: not processes_under(name), "all to be ended", 10)
 
@@ -232,10 +263,13 @@ def test_help_and_invalid_commands() -> None:
     with coord("lock", "--help") as process:
         assert process.wait_for_exit() == 0
         assert "ETCD_LOCK_KEY" in process.text
+
     with coord("lock") as process:
         assert process.wait_for_exit() == 2
+
     with coord("no-such-command") as process:
         assert process.wait_for_exit() == 2
+
     assert os.environ.get("ETCD_LOCK_KEY") is None
 
 
@@ -245,18 +279,21 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
         held = [first.lock(one).acquire(), second.rlock(two, owner="job-7").acquire()]
         with under_lock(server, one, "c", 0.0) as waits:
             until(lambda: contenders(server, one) == 2, "it stands in the queue")
+
             with coord("--endpoints", server.endpoint, "locks", prefix.decode()) as listed:
                 assert listed.wait_for_exit() == 0, listed.text
                 assert f"{one}  lock  holds" in listed.text
                 assert f"{one}  lock  waits" in listed.text
                 assert f"{two}  lock  holds  job-7 on {socket.gethostname()} (pid {os.getpid()})" in listed.text
                 assert "deadlock" not in listed.text
+
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
                 assert listed.wait_for_exit() == 0, listed.text
                 reported = json.loads(listed.stdout.lines[0][1])
                 assert [each["name"] for each in reported["locks"]] == [one, two]
                 assert [each["holds"] for each in reported["locks"][0]["contenders"]] == [True, False]
                 assert reported["cycles"] == []
+
             held[0].release()
             assert waits.wait_for_exit() == 0, waits.text
         held[1].release()
@@ -279,13 +316,16 @@ def test_the_command_gets_a_single_signal_for_ctrl_c(server: ServerProcess, pref
     script = shutil.which("script")
     if script is None:
         pytest.skip("script is missing, which gives a command a terminal: apt-get install bsdutils")
+
     program = tmp_path / "counting.py"
     program.write_text(COUNTING)
+
     # Without exec, the user's shell remains the parent, and some shells exit with 130 however the command handles
     # Ctrl-C.
     words = f"exec {sys.executable} -m coord --endpoints {server.endpoint} lock {prefix.decode()}tty -- "
+
     with Subprocess(script, "-qec", f"{words}{sys.executable} {program}", "/dev/null", pipe_stdin=True) as process:
         process.wait_for("ready")
-        process.send_line("\x03")
+        process.send_line("\x03")  # Ctrl-C
         process.wait_for("interrupted 1")
         assert process.wait_for_exit() == 0, process.text

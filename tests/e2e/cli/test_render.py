@@ -66,6 +66,7 @@ def test_envoys_template(client: coord.Client, tmp_path: Path) -> None:
     assert template
     with client.register("orders", "10.0.0.7:80", id="1"), client.register("orders", "[::1]:80", id="2", weight=3):
         endpoints = yaml.safe_load(Rendered(client, tmp_path, template[1]).update())["resources"][0]["endpoints"]
+
     addresses = [each["endpoint"]["address"]["socket_address"] for each in endpoints[0]["lb_endpoints"]]
     assert addresses == [{"address": "10.0.0.7", "port_value": 80}, {"address": "::1", "port_value": 80}]
 
@@ -74,11 +75,15 @@ def test_a_service_without_instances_keeps_the_last_ones(
     client: coord.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = Rendered(client, tmp_path, INSTANCES)
+
     assert file.update() == ""
     with client.register("orders", "a:1"):
         file.wait_for("a:1 ")
+
+    # "orders" has no instances now. The registration of another service triggers an update.
     with client.register("mail", "b:1"):
         until(lambda: file.update() and "no instance of 'orders'" in capsys.readouterr().err, "it says so")
+
     assert file.update() == "a:1 "
     with client.register("orders", "c:1"):
         file.wait_for("c:1 ")
@@ -89,10 +94,12 @@ def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_p
     reload = f"cat {tmp_path}/file >> {tmp_path}/reloaded"
     file = Rendered(client, tmp_path, "{{ config('/app/').level }}\n", check="! grep bad {}", reload=reload)
     file.wait_for("good\n")
+
     client.put("/app/level", "bad")
     with pytest.raises(RuntimeError, match="file was not updated: the check failed with exit code 1\nbad"):
         file.wait_for("bad\n")
     assert file.path.read_text() == "good\n"
+
     client.put("/app/level", "better")
     retry_until_accepted(lambda: file.wait_for("better\n"), refusals=(RuntimeError,))
     assert (tmp_path / "reloaded").read_text() == "good\nbetter\n"
@@ -105,15 +112,20 @@ def test_a_missing_key_is_an_error(client: coord.Client, tmp_path: Path) -> None
 
 
 def test_a_reload_that_failed_is_repeated(client: coord.Client, tmp_path: Path) -> None:
+    # The reload command fails until the file "ready" exists.
     file = Rendered(client, tmp_path, "text", reload=f"cat {tmp_path}/ready")
     with pytest.raises(RuntimeError, match="the reload command failed with exit code 1"):
         file.update()
     assert file.path.read_text() == "text"
+
     file = Rendered(client, tmp_path, "text", reload=f"cat {tmp_path}/ready")  # the next run
     with pytest.raises(RuntimeError, match="the reload command failed"):
         file.update()
+
     (tmp_path / "ready").touch()
     assert file.update() == "text"
+
+    # Nothing has changed since the reload succeeded, so the command is not run again.
     (tmp_path / "ready").unlink()
     assert file.update() == "text"
 
@@ -130,6 +142,7 @@ def test_a_reload_is_recorded_before_the_file_is_replaced(
         patch.setattr("os.replace", replace_and_die)
         with pytest.raises(SystemExit):
             Rendered(client, tmp_path, "text", reload=reload).update()
+
     Rendered(client, tmp_path, "text", reload=reload).update()
     assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "reloaded", "template"]
 
@@ -146,6 +159,7 @@ def test_a_new_file_has_the_permissions_of_the_old_one(
     monkeypatch.setattr("coord._system.files.copy_permissions", copymode)
     (tmp_path / "file").touch(mode=0o640)
     file = Rendered(client, tmp_path, "text")
+
     assert file.update() == "text"
     assert file.path.stat().st_mode & 0o777 == 0o640
     assert modes == [0o600], "others can never read the new text"
@@ -169,6 +183,7 @@ def test_a_wrong_command_line_exits_with_2(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("broken").write_text("{% for %}")
+
     with pytest.raises(SystemExit) as end:
         main(["render", *words, "--endpoints", "memory://", "--once"])
     assert end.value.code == 2

@@ -63,6 +63,7 @@ def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
     with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout=500ms", "--cacert", "ca.pem", "get", "a") as it:
         assert it.wait_for_exit() == 1
         assert "Connection refused" in it.text
+
     with coord("--endpoints", "127.0.0.1:1", "--cacert", "none.pem", "get", "a") as it:
         assert it.wait_for_exit() == 2
         assert "cannot read 'none.pem'" in it.text
@@ -71,6 +72,9 @@ def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
 def test_cluster_start_reports_members_that_die() -> None:
     with coord("cluster", "start", "--size", "1", "--port", str(free_cluster_port())) as process:
         process.wait_for("export COORD_ENDPOINTS", 60)
-        os.kill(int(process.stdout.lines[1][1].split()[-1]), signal.SIGKILL)
+        member_pid = int(process.stdout.lines[1][1].split()[-1])
+
+        os.kill(member_pid, signal.SIGKILL)
+
         assert process.wait_for_exit() == 1
         assert "member m0 was killed by signal 9" in process.text

@@ -27,6 +27,7 @@ def find_examples() -> dict[str, list[doctest.Example]]:
             for test in doctest.DocTestFinder().find(importlib.import_module(module), module):
                 if test.examples:
                     found[test.name.removeprefix("coord.recipes.")] = test.examples
+
     assert found, "no docstring examples were found"
     return found
 
@@ -40,6 +41,7 @@ def check_examples(name: str, examples: list[doctest.Example], monkeypatch: pyte
     listeners = listening.listeners
     unrelated = listening.listeners()
     monkeypatch.setattr(listening, "listeners", lambda: [each for each in listeners() if each not in unrelated])
+
     names: dict[str, object] = {"__name__": "__main__"}
     with asyncio.Runner() as runner:
         for example in examples:

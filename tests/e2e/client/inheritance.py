@@ -46,6 +46,7 @@ def check_children(
     monkeypatch.setenv("COORD_ENDPOINTS", "memory://")  # a child that falls back to this acquires the lock
     script = tmp_path / "program.py"
     script.write_text(PROGRAM.format(on_import=on_import, in_main=in_main, independent=len(expected.split()) == 3))
+
     done = subprocess.run([sys.executable, script, url], capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stdout.split() == expected.split(), done.stdout + done.stderr

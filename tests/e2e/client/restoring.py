@@ -13,6 +13,7 @@ def restore(etcd: ServerProcess, *, bump: bool = True) -> None:
     """Stop the server, and replace its data with the snapshot."""
     etcd.kill()
     shutil.rmtree(etcd.data_dir)
+
     command = (
         f"{golang.program('etcdutl')}",
         "snapshot",

@@ -20,6 +20,7 @@ from tests.support.waiting import in_thread, until
 
 TTL = 3
 Acquired = Callable[[], None]
+"""Called by each of the loops below whenever it becomes the owner or does its work."""
 
 
 def background_leader(client: coord.Client, acquired: Acquired) -> None:
@@ -81,24 +82,30 @@ def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
             for _ in range(200):  # the new server must not reach this revision before every client has noticed
                 setup.put("key")
             setup.queue("jobs").put(b"before")
+
         for loop in LOOPS * 2:  # an owner and a standby each
             client = coord.connect(server.endpoint)
             client.get("key", timeout=None)  # a client that has never seen the old data cannot notice its loss
             stack.callback(in_thread(partial(run, loop, client)))
             stack.enter_context(client)
         stack.callback(stopping.set)
+
         until(lambda: all(times.values()), "all loops work")
         with coord.connect(server.endpoint) as setup:
             until(lambda: not setup.queue("jobs").depth().total, "the job is acknowledged")
+
         server.kill()
         server.lose_data()
         server.start(wait=False)
         restarted = time.monotonic()
         server.wait_ready()
+
+        # No loop may work again before the owners from before the loss have had one TTL to notice it.
         for found in times.values():
             found.clear()
         with coord.connect(server.endpoint) as setup:
             setup.queue("jobs").put(b"after")
+
         until(lambda: all(times.values()), "all loops work again")
         assert [name for name, found in times.items() if found[0] < restarted + TTL] == []
 
@@ -112,6 +119,8 @@ def test_a_lease_that_a_restart_renews_does_not_prove_its_holder_alive() -> None
         with Subprocess(sys.executable, "-uc", hold, server.url) as holder:
             holder.wait_for("held")
             holder.kill()
+
+        # The holder is dead. The restart resets its lease to the full TTL, which looks like a renewal.
         (lease,) = client.lease.list()
         result = in_thread(lambda: client.unique("sync").run(lambda: "ran"))
         until(lambda: client.lease.time_to_live(lease).remaining <= 1, "the lease is about to expire")

@@ -35,6 +35,7 @@ time.sleep(600)
 
 
 def holder(*url: str, before: str = "", after: str = "", ttl: int = 600) -> Subprocess:
+    """Start a process that holds "lock". It runs the code `before` it connects, and `after` it has the lock."""
     return python(HOLDER.format(before=before, after=after, ttl=ttl), *url)
 
 
@@ -45,6 +46,7 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalServer]:
         patch.setenv("COORD_LOCAL_DIR", str(tmp_path_factory.mktemp("dead") / "local"))
         patch.delenv("COORD_ENDPOINTS", raising=False)
         patch.delenv("ETCDCTL_ENDPOINTS", raising=False)
+
         server = LocalServer()
         with python("import coord; coord.connect(timeout=30).get('start')") as starter:
             assert starter.wait_for_exit() == 0, starter.text
@@ -75,17 +77,18 @@ client.put("session", "", lease=client.session(500).lease)
 """
     with holder(after=after) as dead, client.lock("ours"):
         dead.wait_for("held")
+
         dead.signal(signal.SIGKILL)  # not reaped: a zombie has exited too
         with client.lock("lock", timeout=PATIENCE):
             assert [exists(client, key) for key in ("session", "explicit", "ours")] == [False, True, True]
-            assert [each.cause for each in client.history("lock").events[-3:] if each.action == "lease_ended"] == [
-                "expired"
-            ]
+            latest = client.history("lock").events[-3:]
+            assert [event.cause for event in latest if event.action == "lease_ended"] == ["expired"]
 
 
 def test_a_paused_holder_keeps_its_lock_until_the_ttl_ends(client: coord.Client) -> None:
     with holder(ttl=3) as paused:
         paused.wait_for("held")
+
         paused.signal(signal.SIGSTOP)
         assert exists(client, "lock")
         with client.lock("lock", timeout=PATIENCE):
@@ -105,6 +108,7 @@ def test_the_lock_stays_as_long_as_the_process(client: coord.Client, after: str)
         process.wait_for("held")
         assert exists(client, "lock")
         assert len(client.lease.list()) == 1
+
         process.kill()
         assert not exists(client, "lock")
 
@@ -122,15 +126,21 @@ def test_nothing_is_watched_behind_a_relay(client: coord.Client, local: LocalSer
     path = str(local.directory / "relay.sock")
     with python(RELAY, path, str(local.directory / "server.sock")) as relay:
         relay.wait_for("listening")
+
         with holder(f"unix://{path}") as process:
             process.wait_for("held")
+
+            # The server's peer is the relay, whose exit says nothing about the holder.
             relay.kill()
             assert exists(client, "lock")
+
+    # Nor does the server see the holder's own exit.
     assert exists(client, "lock")
 
 
 @pytest.mark.parametrize("part", range(4), ids=["machine", "PID namespace", "process id", "start time"])
 def test_a_peer_that_only_resembles_the_owner_is_not_watched(client: coord.Client, part: int) -> None:
+    # The holder reports an identity that differs from its real one in one part.
     before = f"""
 from coord._system import exits
 parts = exits.identity(os.getpid()).split("/")
@@ -145,14 +155,18 @@ exits.identity = lambda pid: "/".join(parts)
 def test_a_lease_that_reuses_the_id_of_a_session_is_not_revoked(client: coord.Client) -> None:
     with holder() as process:
         process.wait_for("held")
+
         (lease,) = client.lease.list()
         client.lease.revoke(lease)
         client.put("reused", "", lease=client.lease.grant(600, id=lease).id)
+
     assert exists(client, "reused")
 
 
 def test_a_restarted_server_learns_the_owner_from_the_next_renewal(client: coord.Client, local: LocalServer) -> None:
     server = json.loads((local.directory / "server.json").read_text())["pid"]
+
+    # The holder kills the server, starts a new one with a request, and waits for its next renewal.
     after = f"""
 os.kill({server}, 9)
 client.get("restart", timeout=None)
@@ -161,9 +175,11 @@ while guard.remaining() <= left:
     left = guard.remaining()
     time.sleep(0.05)
 """
+
     with holder(after=after, ttl=12) as process:
         process.wait_for("held")
         assert exists(client, "lock")
+
     assert not exists(client, "lock")
 
 
@@ -182,13 +198,16 @@ def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.
         until(lambda: client.instances("orders"), "the registration")
         (instance,) = client.instances("orders")
         before = client.get(instance.key)
+
         with python(WORKER, instance.address.rpartition(":")[2]) as second:
             second.wait_for("serving")
+
             first.kill()
             assert not exists(client, "worker-0")
             assert before is not None
             until(lambda: (now := client.get(instance.key)) and now.lease != before.lease, "the takeover")
             after = client.get(instance.key)
+
     assert after is not None
     assert after.create_revision == before.create_revision
 
@@ -198,6 +217,7 @@ def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coor
     with subprocesses.coord("lock", "lock", "--", *command) as process:
         process.wait_for("running")
         supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
+
         try:
             supervisor.kill()
             with client.lock("lock", timeout=PATIENCE):
@@ -214,7 +234,9 @@ def test_the_lock_of_a_command_is_not_free_before_it_has_stopped(client: coord.C
     with subprocesses.coord("lock", "lock", "--ttl", "600", "--", *command) as process:
         process.wait_for("running")
         supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
+
         try:
+            # `coord lock` dies, while the supervisor cannot yet stop the command.
             supervisor.suspend()
             process.kill()
             assert exists(client, "lock")

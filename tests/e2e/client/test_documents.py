@@ -26,6 +26,7 @@ def test_the_last_program_of_the_tutorial_stops_cleanly(coord_client: coord.Clie
     (tmp_path / "app.py").write_text(files["app.py"], encoding="utf-8")
     terminal = tutorial.Terminal(tmp_path, "app", dict(os.environ))
     terminal.run(f"{shlex.quote(sys.executable)} -u -W error app.py alice")
+
     try:
         terminal.expect("Hello from alice, the leader.")
         assert len(coord_client.instances("greeter")) == 1
@@ -33,6 +34,7 @@ def test_the_last_program_of_the_tutorial_stops_cleanly(coord_client: coord.Clie
         terminal.expect("The greeting is Howdy.")
     finally:
         terminal.finish(signal.SIGTERM)
+
     lines = [line for line in terminal.log.read_text().splitlines() if not line.endswith("the leader.")]
     assert lines[1:] == ["The greeting is Hello.", "The greeting is Howdy.", "alice has stopped."]
     assert not coord_client.instances("greeter")

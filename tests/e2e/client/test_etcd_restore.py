@@ -25,6 +25,7 @@ def etcd() -> Iterator[ServerProcess]:
 
 
 def locks(client: coord.Client, ttl: float) -> list[Any]:
+    """Return a lock of every kind."""
     options: dict[str, Any] = {"ttl": ttl, "timeout": PATIENCE}
     return [
         client.lock("lock", **options),
@@ -41,6 +42,7 @@ def leader(client: coord.Client, ttl: float, timeout: float = PATIENCE) -> Any:
 
 
 def tokens(*recipes: Any) -> list[int]:
+    """Acquire all the recipes, release them, and return their fencing tokens."""
     with ExitStack() as stack:
         return [stack.enter_context(each).fence for each in recipes]
 
@@ -49,10 +51,12 @@ def back_up_while_held(etcd: ServerProcess, client: coord.Client, ttl: float) ->
     """Save a snapshot in which the client owns everything, and a second job waits. Return the latest token."""
     queue = client.queue("jobs", ttl=ttl, backoff=0)
     queue.put_many([b"first", b"second"])
+
     with ExitStack() as stack:
         for each in (*locks(client, ttl), leader(client, ttl), queue.take()):
             stack.enter_context(each)
         client.maintenance.snapshot(etcd.home / "backup")
+
     with coord.connect(etcd.endpoint) as other:
         return max(tokens(*locks(other, ttl), leader(other, ttl)))
 
@@ -61,17 +65,21 @@ def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> Non
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
         latest = back_up_while_held(etcd, client, ttl=120)
         stale = client.queue("jobs", ttl=120).take()
+
         restore(etcd)
         etcd.start()
+
         assert min(tokens(*locks(client, 120))) > latest
 
         with coord.connect(etcd.endpoint) as other, other.queue("jobs").take() as job:
             assert job.id == stale.id
             with pytest.raises(LeaseLost):
                 stale.ack()
+
         # The leader's key is back on a lease that is still renewed. Only a restart of the client removes it.
         with pytest.raises(coord.LockTimeout):
             tokens(leader(client, 120, timeout=0))
+
     with coord.connect(etcd.endpoint) as restarted:
         assert min(tokens(leader(restarted, 120))) > latest
 
@@ -80,9 +88,11 @@ def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerPr
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
         latest = back_up_while_held(etcd, client, ttl=5)
         stale = client.queue("jobs", ttl=5).take()
+
         restore(etcd)
         until(stale.lost.is_set, "the TTL has passed")
         etcd.start()
+
         assert min(tokens(*locks(client, 5), leader(client, 5))) > latest
 
         queue = client.queue("jobs", backoff=0)
@@ -102,7 +112,9 @@ def test_a_restored_receipt_does_not_confirm_a_later_write(etcd: ServerProcess) 
         assert write() == (1, 1)
         client.maintenance.snapshot(etcd.home / "backup")
         assert write() == (2, 2)
+
         restore(etcd)
         etcd.start()
+
         retry_until_response(lambda: client.get("key"))
         assert write() == (2, 2)

@@ -51,6 +51,7 @@ def test_a_process_exits_without_output(where: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, where], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60
     )
+
     assert done.stdout == "0\n"
     assert done.stderr == ""
 
@@ -70,8 +71,10 @@ def test_exit_handlers_registered_after_the_import_run_before_ours(server: Serve
     environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
     command = [sys.executable, "-c", EXIT_HANDLER]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+
     assert done.stdout == "True\n"
     assert done.stderr == ""
+
     with coord.connect(server.endpoint, namespace=prefix) as client:
         assert client.range("exit", prefix=True).count == 0
 
@@ -98,8 +101,10 @@ def test_a_worker_with_a_thread_pool_finishes_its_work_and_exits(server: ServerP
     environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
     command = [sys.executable, "-c", WORKER_WITH_POOL]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+
     assert done.stdout == "HELD\n0\n"
     assert done.stderr == ""
+
     with coord.connect(server.endpoint, namespace=prefix) as client:
         assert client.range("pool", prefix=True).count == 0
 

@@ -30,9 +30,11 @@ def client(server: FaultyServer) -> Iterator[coord.Client]:
 def test_an_expired_lease_loses_the_lock(server: FaultyServer, client: coord.Client) -> None:
     held = client.lock("stock", ttl=2).acquire()  # it renews its lease every second
     server.expire(held.lease)
+
     assert held.lost.wait(20)
     with pytest.raises(coord.LockLost):
         held.check()
+
     with client.lock("stock", timeout=20):
         pass
 
@@ -40,6 +42,7 @@ def test_an_expired_lease_loses_the_lock(server: FaultyServer, client: coord.Cli
 def test_compacted_revisions_cannot_be_read(server: FaultyServer, client: coord.Client) -> None:
     first = client.put("a", "1").revision
     client.put("a", "2")
+
     assert server.compact() > first
     with pytest.raises(Compacted):
         client.get("a", revision=first)
@@ -49,6 +52,7 @@ def test_a_restart_keeps_data_and_locks(server: FaultyServer, client: coord.Clie
     with client.lock("stock") as held:
         server.restart()
         held.put("a", "1", timeout=20)
+
     found = client.get("a")
     assert found is not None
     assert found.text == "1"
@@ -56,17 +60,21 @@ def test_a_restart_keeps_data_and_locks(server: FaultyServer, client: coord.Clie
 
 def test_nothing_is_forwarded_during_a_partition(server: FaultyServer, client: coord.Client) -> None:
     client.put("a", "1")
+
     with server.partition():
         with pytest.raises((CallTimeout, OutcomeUnknown)):
             client.get("a", timeout=0.3)
         assert server.direct.get("a") is not None
+
     assert client.get("a", timeout=20) is not None
 
 
 def test_lost_replies_leave_the_outcome_unknown(server: FaultyServer, client: coord.Client) -> None:
     client.put("a", "1")
+
     with server.lose_replies(), pytest.raises(OutcomeUnknown) as unknown:
         client.put("a", "2", timeout=0.5)
+
     assert unknown.value.outcome_known is False
     found = client.get("a", timeout=20)
     assert found is not None
@@ -75,18 +83,25 @@ def test_lost_replies_leave_the_outcome_unknown(server: FaultyServer, client: co
 
 def test_lose_reply_affects_only_the_next_write(server: FaultyServer, client: coord.Client) -> None:
     server.lose_reply()
+
+    # A read is not affected.
     assert client.get("a") is None
     with pytest.raises(OutcomeUnknown):
         client.put("a", "1")
+
     found = client.get("a")
     assert found is not None
     assert found.text == "1"
+
     client.put("a", "2")
+
+    # A recipe recovers from a lost reply, but a plain write cannot.
     server.lose_reply()
     with client.lock("stock") as held:  # retries, and finds that it was applied
         server.lose_reply()
         with pytest.raises(OutcomeUnknown):
             held.put("a", "3")
+
     counter = client.counter("n")
     server.lose_reply()
     assert counter.add() == 1
@@ -110,8 +125,10 @@ def test_clients_log_in_again_after_drop_token() -> None:
                 assert [event.item.text for event in next(iter(events)).events] == ["2"]
                 assert not held.lost.wait(4)  # spans two renewals: the keeper logs in by itself
                 held.put("stock/apples", "12")
+
         with coord.connect(server.url, timeout=10) as stranger, pytest.raises(coord.AuthenticationFailed):
             stranger.get("k")
+
         with (
             coord.connect(server.url, timeout=10, user="ann", password="wrong") as wrong,
             pytest.raises(coord.AuthenticationFailed),
@@ -130,9 +147,12 @@ def test_close_deletes_all_files_and_threads() -> None:
         client.put("a", "1")
         made.restart()
         home = made._directory
+
     left = [each for each in set(threading.enumerate()) - before if each.is_alive()]
     assert not left
     assert not home.exists()
+
+    # Closing twice is harmless.
     made.close()
 
 

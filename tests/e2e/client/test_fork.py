@@ -55,6 +55,7 @@ def forked_server() -> Iterator[ServerProcess]:
 
 
 def run(server: ServerProcess, program: str, *, seconds: float = 60) -> None:
+    """Run PRELUDE and the program in a new process, which must succeed."""
     done = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PRELUDE + program, server.endpoint],
         cwd=ROOT,

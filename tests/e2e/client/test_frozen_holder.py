@@ -36,6 +36,8 @@ def test_a_holder_that_wakes_up_too_late_writes_nothing(server: ServerProcess, p
     name = prefix.decode() + "stock"
     with Subprocess(sys.executable, "-c", HOLDER, server.endpoint, name, pipe_stdin=True) as holder:
         holder.wait_for("held")
+
+        # The holder is suspended until its lease has expired and another client has written.
         holder.signal(signal.SIGSTOP)
         with coord.connect(server.endpoint) as client, client.lock(name, timeout=PATIENCE) as held:
             held.put(name + "/data", "new")
@@ -43,6 +45,7 @@ def test_a_holder_that_wakes_up_too_late_writes_nothing(server: ServerProcess, p
             holder.signal(signal.SIGCONT)
             assert holder.wait_for_exit() == 0, holder.text
             found = client.get(name + "/data")
+
         assert found is not None
         assert found.text == "new"
         assert holder.printed_at("refused here: ")

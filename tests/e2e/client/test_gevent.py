@@ -85,6 +85,7 @@ def shared() -> Iterator[ServerProcess]:
 @pytest.mark.parametrize("begin", [PATCHED_FIRST, PATCHED_IN_A_CHILD], ids=["patched first", "patched in a child"])
 def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin: str) -> None:
     limit = "import faulthandler\nfaulthandler.dump_traceback_later(60, exit=True)\n"
+
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", begin + limit + USE, shared.endpoint],
         cwd=ROOT,
@@ -93,6 +94,7 @@ def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin:
         text=True,
         check=False,
     )
+
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout == "[0, 1, 2] ['x']\n", done.stdout + done.stderr
 

@@ -46,6 +46,7 @@ def program() -> Path:
 
 @pytest.fixture
 def peer(program: Path, server: ServerProcess) -> Iterator[Peer]:
+    """Starts the Go program in one of its modes. The line "go" makes it release what it holds."""
     with ExitStack() as stack:
 
         def start(kind: str, name: str, *words: str) -> Subprocess:
@@ -72,9 +73,11 @@ def _contenders(client: coord.Client, name: str) -> int:
 def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -> None:
     holder = peer("mutex", name)
     holder.wait_for("have")
+
     assert client.lock(name).acquire(blocking=False) is False
     (seen,) = client.lock(name).contenders()
     assert f"have {seen.key.decode()} " in holder.text
+
     holder.send_line("go")
     with client.lock(name, timeout=30) as held:
         assert held.fence > seen.create_revision
@@ -84,10 +87,12 @@ def test_they_count_together_and_nothing_is_lost(
     client: coord.Client, peer: Peer, server: ServerProcess, name: str
 ) -> None:
     processes = [peer("mutex", name, str(ROUNDS)) for _ in range(2)]
+
     with ExitStack() as stack:
         processes += [stack.enter_context(python(COUNTING, server.endpoint, name, str(ROUNDS))) for _ in range(2)]
         for process in processes:
             assert process.wait_for_exit(120) == 0, process.text
+
     counted = client.get(name + ".counter")
     assert counted is not None
     assert int(counted.text) == ROUNDS * len(processes)
@@ -101,15 +106,18 @@ def test_go_waits_for_our_leader_and_follows_whom_we_follow(client: coord.Client
         observer.wait_for("leader ours")
         leader.proclaim("ours, busy")
         observer.wait_for("leader ours, busy")
+
         waiting = peer("election", name)
         until(lambda: len(election.candidates()) == 2, "two stand")
         assert waiting.printed_at("have") is None
         leader.check()
+
     waiting.wait_for("have")
     observer.wait_for("leader go")
     found = election.leader()
     assert found is not None
     assert f"have {found.key.decode()} {found.term}" in waiting.text
+
     waiting.send_line("go")
     assert waiting.wait_for_exit() == 0, waiting.text
     assert election.leader() is None
@@ -119,9 +127,12 @@ def test_gos_grpc_resolves_what_ours_registers(client: coord.Client, peer: Peer,
     with client.register(name, "10.0.0.1:80", layout="go"):
         resolver = peer("resolve", name)
         resolver.wait_for("resolved [10.0.0.1:80]")
+
         with client.register(name, "10.0.0.2:80", layout="go"):
             resolver.wait_for(", 10.0.0.2:80]")
+
     resolver.wait_for("resolved []")
+
     resolver.send_line("go")
     assert resolver.wait_for_exit() == 0, resolver.text
 
@@ -139,6 +150,7 @@ def test_go_does_not_call_who_fails_its_check(client: coord.Client, peer: Peer, 
         check_failures=1,
     ):
         resolver.wait_for("resolved [10.0.0.1:80]")
+
         well = False
         resolver.wait_for("resolved []")
 
@@ -146,10 +158,12 @@ def test_go_does_not_call_who_fails_its_check(client: coord.Client, peer: Peer, 
 def test_we_find_what_go_registers(client: coord.Client, peer: Peer, name: str) -> None:
     with client.discover(name, layout="go") as view:
         endpoint = peer("serve", name, "10.0.0.9:80")
+
         instance = view.pick(timeout=30)
         assert instance.address == "10.0.0.9:80"
         assert instance.id == "10.0.0.9:80"
         assert instance.metadata == {"zone": "a<b", "weight": "3"}
         assert client.instances(name, layout="go") == (instance,)
+
         endpoint.send_line("go")
         until(lambda: not view.instances, "it is gone")

@@ -47,6 +47,7 @@ def application(environ, start_response):
 
 
 def ask(port: int) -> dict[str, Any]:
+    """Return the response of whichever worker accepts the request."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
         connection.request("GET", "/")
@@ -77,6 +78,7 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
         port = Port()
         words = ("-m", "gunicorn", "--preload", "--workers=2", f"--bind=127.0.0.1:{port.number}", f"--chdir={tmp_path}")
         environment = {"COORD_ENDPOINTS": server.endpoint, "COORD_LOCAL": ""}
+
         with (
             Subprocess(sys.executable, *words, "web:application", environment=environment) as master,
             coord.connect(server.endpoint, timeout=20) as client,
@@ -85,8 +87,10 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
             lock = client.lock("master").holder()
             (instance,) = client.instances("web")
             assert lock is not None
+
             workers = leases_of_workers(port.number, 2)
-            assert len({lock.lease, *workers.values()}) == 3
+            assert len({lock.lease, *workers.values()}) == 3, "the master and each worker have a lease of their own"
+
             # An exiting worker releases only its own resources, and its replacement works normally.
             first, *_ = workers
             os.kill(first, signal.SIGTERM)
@@ -94,6 +98,7 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
             leases_of_workers(port.number, 2)
             assert client.lock("master").holder() == lock
             assert client.instances("web") == (instance,)
+
             master.signal(signal.SIGTERM)
             assert master.wait_for_exit(30) == 0, master.text
             assert client.lease.list() == ()

@@ -72,6 +72,7 @@ asyncio.run(main())
 def test_shutdown_waits_for_the_run_in_progress(coord_server, coord_client, ending):
     command = [sys.executable, "-c", PROGRAM + ending, coord_server.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+
     assert done.returncode == 0, done.stderr
     assert done.stdout == "HELD\n", done.stderr
     assert coord_client.lease.list() == ()
@@ -113,6 +114,7 @@ asyncio.run(main())
 def test_a_process_ends_in_order_and_without_warnings(coord_server, program, code, output):
     command = [sys.executable, "-c", program, coord_server.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+
     assert done.returncode == code
     assert done.stdout == output
     assert done.stderr == ""

@@ -29,11 +29,13 @@ Scenario = Callable[[Any], Steps]
 
 
 async def do(result: Any) -> Any:
+    """Return the result of a call on either API."""
     return await result if inspect.isawaitable(result) else result
 
 
 @asynccontextmanager
 async def using(manager: Any) -> AsyncIterator[Any]:
+    """Enter a context manager of either API."""
     if type(manager).__name__.lstrip("_").startswith("Async"):
         async with manager as entered:
             yield entered
@@ -221,6 +223,7 @@ async def unrecognizable(client: Any) -> Steps:
 
 
 async def eventually(client: Any, read: Callable[[], Any], is_done: Callable[[Any], object]) -> None:
+    """Call `read` until `is_done` accepts its result."""
     backend = client._backend
     deadline = backend.now() + SECONDS
     while not is_done(found := await do(read())):
@@ -241,11 +244,13 @@ async def play(scenario: Scenario, client: Any, relay: Relay, nth: int) -> bool:
 
     async with using(client):
         await do(client.get("k"))  # the client learns the term
+
         relay.withholds = withholds
         async for _ in scenario(client):
             relay.withholds = lambda _: False
             if not relay.applies_first:
                 relay.deliver_late_copies()
+
     return next(writes) > nth
 
 
@@ -274,15 +279,23 @@ def test_a_write_that_was_given_up_takes_effect_once(
     report: str,
     applied: str,
 ) -> None:
+    # The client notices the change of leader sooner.
     for module in ("connection.failover", "_blocking.connection.failover", "http2.dialing"):
         monkeypatch.setattr(f"coord._client.{module}.CHECK_SECONDS", 0.03)
+
     abandoned = 0
+
+    # Withhold the first write, then the second, and so on, until the scenario has no such write.
     for nth in itertools.count():
         with closing(Relay(server.target, report)) as relay:
             relay.applies_first = applied == "first"
             connect = coord.connect if kind == "blocking" else coord.aio.connect
-            run = play(scenario, connect(relay.url, namespace=b"%s%d/" % (prefix, nth), timeout=SECONDS), relay, nth)
-            if not (run_blocking(run) if kind == "blocking" else asyncio.run(run)):
+            client = connect(relay.url, namespace=b"%s%d/" % (prefix, nth), timeout=SECONDS)
+
+            run = play(scenario, client, relay, nth)
+            was_withheld = run_blocking(run) if kind == "blocking" else asyncio.run(run)
+            if not was_withheld:
                 break
             abandoned += len(relay.abandoned)
+
     assert abandoned, "the client gave up no write"

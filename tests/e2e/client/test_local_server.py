@@ -61,6 +61,7 @@ def local(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalServ
     monkeypatch.setenv("COORD_LOCAL_DIR", str(tmp_path / "local"))
     for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS", "COORD_LOCAL_IDLE"):
         monkeypatch.delenv(name, raising=False)
+
     server = LocalServer()
     yield server
     server.stop()
@@ -77,6 +78,7 @@ def test_twenty_processes_started_together_share_one_server(local: LocalServer) 
     for process in processes:
         with process:
             assert process.wait_for_exit(120) == 0, process.text
+
     with coord.connect() as client:
         assert client.range("key-", prefix=True).count == 20
         # All puts share one history; a second server would have its own.
@@ -105,6 +107,7 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
     monkeypatch.setenv("COORD_LOCAL_IDLE", "0.2")
     rng = random.Random(7)
     lives = set()
+
     for number in range(24):
         # Mostly timed to hit the server just before or during shutdown.
         time.sleep(rng.uniform(0.1, 0.5))
@@ -113,6 +116,7 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
             lives.add(pid_of(local))
             assert client.range("key-", prefix=True).count == number + 1
         assert len(servers_of(local)) <= 1
+
     assert len(lives) > 3, "the server never stopped for idleness, so the race was not run"
 
 
@@ -120,16 +124,20 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
 def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer) -> None:
     with python(HOLD) as holder:
         holder.wait_for("fence")
+
         first = pid_of(local)
         os.kill(first, signal.SIGKILL)
         until(lambda: local.status().running and pid_of(local) != first, "another server runs")
+
         heard = len(holder.stdout.lines)
         # Eleven seconds is longer than the TTL. Half of that was too short for startup on a busy machine.
         until(lambda: len(holder.stdout.lines) > heard + 220, "the holder goes on", seconds=60)
         assert holder.running, holder.text
+
         with python(HOLD) as waiter:
             time.sleep(1.0)
             assert waiter.printed_at("fence") is None, "two holders at once"
+
             holder.signal(signal.SIGKILL)
             waiter.wait_for("fence", 30)
 
@@ -161,6 +169,7 @@ def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer)
     with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
         held = first.lock("stock", ttl=6).acquire()
         valid_until = time.monotonic() + held.remaining()
+
         shutil.rmtree(local.directory)
         with second.lock("stock", timeout=PATIENCE):
             assert held.lost
@@ -179,9 +188,11 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
     with coord.connect(timeout=PATIENCE) as client:
         client.put("kept", "yes")
     pid = pid_of(local)
+
     assert local.stop() is True
     assert not alive(pid)
     assert local.stop() is False
+
     with coord.connect(timeout=PATIENCE) as client:
         found = client.get("kept")
         assert found is not None
@@ -190,8 +201,10 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
 
 @pytest.mark.parametrize("allowed", ["", "True"])
 def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, local: LocalServer) -> None:
+    # The program believes that it is not in a container, and connects twice in its line 4.
     code = "import coord._client.local_server as module; module._container = str\nimport coord\nfor _ in range(2):\n"
     code += "    with coord.connect_as_default() as client: client.get('a', timeout=25)\n"
+
     with Subprocess(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as process:
         assert process.wait_for_exit() == 0, process.text
         assert re.findall(r"(\S+) LocalServerNotice", process.text) == ([] if allowed else ["<string>:4:"])
@@ -205,6 +218,7 @@ def test_it_is_refused_where_it_would_be_a_mistake(place: str, monkeypatch: pyte
         monkeypatch.delenv(name, raising=False)
     name, _, value = place.partition("=")
     monkeypatch.setenv(name, value)
+
     reason = {"COORD_LOCAL": "forbids", "COORD_ENDPOINTS": "is set but empty"}.get(name, "other containers")
     with pytest.raises(NotConfigured, match=reason):
         coord.connect()
@@ -224,6 +238,7 @@ def test_an_invalid_idle_time_is_reported_without_a_traceback(
     monkeypatch.setenv("COORD_LOCAL_IDLE", "5m")
     local.directory.mkdir(mode=0o700)
     (local.directory / "server.log").write_text("what went wrong yesterday\n")
+
     with pytest.raises(LocalServerError, match=":\nCOORD_LOCAL_IDLE must be a number of seconds, got '5m'"):
         local.ensure()
 
@@ -239,6 +254,7 @@ def test_a_directory_accessible_to_others_is_refused(tmp_path: Path) -> None:
 def test_a_socket_that_another_user_may_have_created_is_refused(local: LocalServer) -> None:
     local.directory.mkdir()
     local.directory.chmod(0o777)
+
     with socket.socket(socket.AF_UNIX) as impostor:
         impostor.bind(str(local.socket_path))
         impostor.listen()
@@ -270,6 +286,7 @@ def test_waiting_operations_fail_if_the_directory_cannot_be_created(monkeypatch:
     """Regression: processes of a system user without a home directory hung silently."""
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setenv("COORD_LOCAL_DIR", "/dev/null/coord")
+
     with coord.connect(timeout=None) as client:
         for name, wait in BLOCKING.items():
             with pytest.raises(LocalServerError, match="cannot create the directory"):
@@ -317,6 +334,7 @@ def test_errors_of_the_operating_system_become_local_server_errors(local: LocalS
     (local.directory / "start.lock").mkdir()
     with pytest.raises(LocalServerError, match=r"start\.lock"):
         local.ensure()
+
     (local.directory / "start.lock").rmdir()
 
 
@@ -331,10 +349,12 @@ def test_stop_does_not_kill_a_process_that_reuses_an_old_process_id(local: Local
     local.directory.mkdir(mode=0o700)
     with python("import time; time.sleep(60)") as anybody:
         (local.directory / "server.json").write_text(json.dumps({"pid": anybody.pid}))
+
         with python(TAKE, str(local.directory)) as starting:
             starting.wait_for("taken")
             assert local.stop() is True
             assert starting.wait_for_exit() == -signal.SIGTERM
+
         assert anybody.running
 
 
@@ -342,24 +362,29 @@ def test_modules_next_to_the_script_do_not_shadow_those_of_the_server(local: Loc
     (tmp_path / "resource.py").write_text("raise SystemExit('this is no part of the server')")
     script = tmp_path / "main.py"
     script.write_text("import coord\nwith coord.connect(timeout=30) as client:\n    client.put('a', 'x')\n")
+
     with Subprocess(sys.executable, "-W", "ignore", str(script)) as process:
         assert process.wait_for_exit(60) == 0, process.text
 
 
 def test_stop_works_after_a_change_of_the_host_name(local: LocalServer) -> None:
     local.ensure()
+
     facts = json.loads((local.directory / "server.json").read_text())
     (local.directory / "server.json").write_text(json.dumps({**facts, "host": "before-dhcp"}))
+
     assert local.stop() is True
 
 
 def test_a_directory_shared_by_two_hosts_is_reported(local: LocalServer) -> None:
     """Regression: the other machine waited a minute for an unreachable server, then printed its log."""
     local.directory.mkdir(mode=0o700)
+
     with python(TAKE, str(local.directory)) as elsewhere:
         elsewhere.wait_for("taken")
         facts = json.loads((local.directory / "server.json").read_text())
         (local.directory / "server.json").write_text(json.dumps({**facts, "host": "node-7"}))
+
         for call in (local.ensure, local.stop):
             with pytest.raises(LocalServerError, match=r"runs on node-7.*COORD_ENDPOINTS"):
                 call()

@@ -18,6 +18,7 @@ PAUSE_SECONDS = 4.0
 def test_a_lease_outlives_a_pause_twice_its_length(tmp_path: Path) -> None:
     child = Child(tmp_path / "data", ["--renew"], {})
     assert child.wait_until(lambda life: len(life.renewals) > 3)
+
     child.signal(signal.SIGSTOP)
     time.sleep(PAUSE_SECONDS)
     before = len(child.life.renewals)
@@ -28,5 +29,6 @@ def test_a_lease_outlives_a_pause_twice_its_length(tmp_path: Path) -> None:
 
     assert child.wait_until(renewed_for_long)
     life = child.kill()
+
     assert set(life.renewals) == {2}
     assert "the server was paused" in life.errors

@@ -50,6 +50,7 @@ def test_a_signal_ends_it_in_order(
     with coord.connect(server.endpoint, timeout=20) as client, python(program, server.endpoint, service) as process:
         process.wait_for("serving")
         until(lambda: len(client.instances(service)) == 1, "it is registered")
+
         process.signal(ending)
         assert process.wait_for_exit() == code, process.text
         assert client.instances(service) == ()
@@ -62,8 +63,10 @@ def test_the_register_command_takes_its_instance_out(
     service = f"{prefix.decode()} {ending}"
     with command("--endpoints", server.endpoint, "register", service, "10.0.0.7:80", "--ttl", "60") as process:
         process.wait_for("registered")
+
         process.signal(ending)
         assert process.wait_for_exit() == 0, process.text
+
     with coord.connect(server.endpoint, timeout=20) as client:
         assert client.instances(service) == ()
 
@@ -87,6 +90,7 @@ def test_an_instance_is_taken_out_before_its_command_is_reported_to_end(server: 
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     with command("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--", *program) as process:
         process.wait_for("serving 1")
+
         process.signal(signal.SIGTERM)
         assert process.wait_for_exit() == 7, process.text
         assert process.printed_at("ending 0"), process.text
@@ -97,6 +101,7 @@ def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, pre
     words = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
     with command(*words, "--", *program) as process, coord.connect(server.endpoint, timeout=20) as client:
         process.wait_for("serving 1")
+
         process.signal(signal.SIGTERM)
         until(lambda: client.instances(prefix.decode()) == (), "it is deregistered")
         assert not process.printed_at("ending")

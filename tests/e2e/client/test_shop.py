@@ -31,13 +31,16 @@ def test_the_programs_of_the_shop_work_together() -> None:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"COORD_ENDPOINTS": server.endpoint, "PATH": path}
         start = f"cd '{ROOT}/examples/shop' && exec honcho start --port {port.number} web worker helper scheduler"
+
         with Subprocess("sh", "-c", start, environment=environment) as shop:
             until(lambda: client.instances("shop") or not shop.running, "the web service is registered", 60)
             assert order(port.number, "apples") == "order 1: apples for 100\n", shop.text
             shop.wait_for("packed order 1: apples")
+
             client.put("/shop/discount", "10")
             until(lambda: "for 90" in order(port.number, "pears"), "the discount applies")
             shop.wait_for("sold ")
+
             shop.signal(signal.SIGINT)
             shop.wait_for_exit()
             assert client.instances("shop") == ()

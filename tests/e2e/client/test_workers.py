@@ -91,11 +91,15 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
 ) -> None:
     with coord.connect((server := fresh_server()).endpoint) as client:
         work = client.queue("work")
+
+        # Job 0 takes an hour and outlasts the grace period. Job 1 takes a second.
         work.put_many({"number": n, "seconds": seconds, "fails": False} for n, seconds in enumerate((3600, 1)))
         worker = start(server.endpoint, style, grace=3, ttl=30)
         wait_for_two_handlers(tmp_path)
+
         worker.terminate()
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
+
         assert (tmp_path / "done").read_text() == "1 "
         assert work.depth().ready == 1
         assert work.depth().total == 1
@@ -110,11 +114,16 @@ def test_sigterm_stops_all_workers_together(
         other = client.queue("other")
         worker = start(server.endpoint, style, grace=PATIENCE, ttl=30)
         until(lambda: len(client.range("coord/queues/", prefix=True).items) == 2, "both workers are idle")
+
         work.put({"number": 0, "seconds": 2, "fails": False})
         other.put({"number": 1, "seconds": 3, "fails": False})
         wait_for_two_handlers(tmp_path)
+
         worker.terminate()
+
+        # This job becomes due while the others finish, and must not be started.
         other.put({"number": 2, "seconds": 0, "fails": False}, delay=1)
+
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
         assert (tmp_path / "done").read_text() == "0 1 "
         assert work.depth().total == 0
@@ -135,16 +144,22 @@ def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_p
         coord.connect(url := ",".join(each.endpoint for each in members), timeout=PATIENCE) as client,
     ):
         work = client.queue("work")
+
+        # Every hundredth job always fails.
         items = [{"number": n, "seconds": 0.5, "fails": n % 100 == 50} for n in range(JOBS)]
         with ThreadPoolExecutor(16) as pool:
             ids = list(pool.map(lambda item: work.put(item, unique_key=str(item["number"])), items))
+
         workers = [start(url, style) for style in styles]
+
         for left in range(JOBS - 1, 0, -max(150, JOBS // 42)):  # paced by progress, so that slow workers get to work
             wait_for_depth(work, left)
             fault = ("kill", "stop", "restart", "pause", "kill", "stop", "pause")[faults.total() % 7]
             faults[fault] += 1
-            worker = workers[victim := chance.randrange(len(workers))]
+            victim = chance.randrange(len(workers))
+            worker = workers[victim]
             assert [each.poll() for each in workers] == [None] * len(workers)
+
             if fault == "restart":
                 leader_of(members).crash()
             elif fault == "pause":
@@ -155,9 +170,11 @@ def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_p
                 worker.send_signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)
                 worker.wait(PATIENCE)
                 workers[victim] = start(url, styles[victim])
+
         work.join(4 * PATIENCE)
         done = [int(number) for number in (tmp_path / "done").read_text().split()]
         print(f"{len(set(done))} done, {len(done) - len(set(done))} repeated, {work.depth()}, {dict(faults)}")
+
         assert set(done) == {n for n in range(JOBS) if n % 100 != 50}
         assert {job.id for job in work.dead()} == set(ids[50::100])
         assert not client.range("coord/queues/work/unique/", prefix=True).items

@@ -15,7 +15,9 @@ def enable_auth(client: Client) -> None:
     raw_call(
         client, methods.ROLE_GRANT_PERMISSION, rpc_pb2.AuthRoleGrantPermissionRequest(name="some", perm=permission)
     )
+
     for user, role in (("root", "root"), ("reader", "some")):
         raw_call(client, methods.USER_ADD, rpc_pb2.AuthUserAddRequest(name=user, password="secret"))
         raw_call(client, methods.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role))
+
     raw_call(client, methods.AUTH_ENABLE, rpc_pb2.AuthEnableRequest())

@@ -31,10 +31,13 @@ def mounted(store: coord.Client, **options: Any) -> Iterator[TestClient]:
 
 
 def hidden_fields(page: str) -> dict[str, str]:
+    """Return the names and values of the hidden inputs of a page's forms."""
     return {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', page)}
 
 
 def loaded(browser, path: str) -> str:
+    """Return the HTML of a page once its data has loaded."""
+
     def finished() -> str | None:
         response = browser.get(path)
         assert response.status_code == 200, (path, response.text[-1500:])
@@ -44,8 +47,10 @@ def loaded(browser, path: str) -> str:
 
 
 def section(page: str, title: str) -> str:
+    """Return the HTML of the section with this title."""
     return page.partition(f'aria-label="{title}"')[2].partition("</section>")[0]
 
 
 def follow(browser, page: str, label: str) -> str:
+    """Follow the first link with this label, and return the page that it leads to."""
     return loaded(browser, html.unescape(re.findall(f'href="/ops/([^"]*)"[^>]*>{label}<', page)[0]))

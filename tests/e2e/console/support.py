@@ -70,6 +70,7 @@ def contend(client: coord.Client, lease: int, name: str, host: str, pid: int, ta
 
 
 def add_dead_job(client: coord.Client, name: str, item: str | bytes, reason: str) -> str:
+    """Put a job whose only attempt fails with `reason`, and return its ID."""
     queue = client.queue(name, max_attempts=1)
     job_id = queue.put(item)
     with suppress(ConnectionError), queue.take():
@@ -91,6 +92,8 @@ def sample_data(client: coord.Client) -> Iterator[None]:
         ("sam on laptop", {"discount": "15"}),
     ]:
         client.config("/shop/", author=author).update_stored(texts)
+
+    # a and b are deadlocked on "inventory" and "ledger".
     a, b, c, d, e = (client.lease.grant(600).id for _ in range(5))
     for lease, name, host, pid, task in [
         (a, "inventory", "worker-1", 4121, "restock"),
@@ -102,21 +105,27 @@ def sample_data(client: coord.Client) -> Iterator[None]:
         (e, "search-index", "indexer-2", 5530, "rebuild"),
     ]:
         contend(client, lease, name, host, pid, task)
+
     add_dead_job(client, "mail", "receipt for order 1042", "the mail server closed the connection")
     add_dead_job(client, "mail", "welcome to user 77", "the mailbox is full")
+
     with ExitStack() as stack:
         stack.enter_context(client.election("scheduler").lead("cron-1.internal"))
         for service, count in (("checkout", 4), ("catalog", 3), ("payments", 2)):
             for n in range(1, count + 1):
                 options = {"id": f"{service}-{n}", "zone": f"eu-{n % 2 + 1}", "metadata": {"version": "2.4.1"}}
                 stack.enter_context(client.register(service, f"{service}-{n}.internal:8080", **options))  # type: ignore[arg-type]  # mixed values
+
+        # One instance deregisters, one is drained, and one vanishes.
         with client.register("catalog", "catalog-9.internal:8080", id="catalog-9"):
             client.drains("checkout").add("checkout-2", reason="kernel update", duration="2h")
         client.put("coord/services/checkout/checkout-7", '{"address":"checkout-7.internal:8080"}')
         client.delete("coord/services/checkout/checkout-7")
+
         for n in range(5):
             client.queue("mail").put(f"receipt for order {1043 + n}")
         stack.enter_context(client.queue("mail").take())
+
         stack.callback(client.every("1h", name="backup").start(lambda: None).stop)
         client.periodic_job("backup").run_now()
         until(lambda: client.periodic_job("backup").status().runs, "the job has run")
@@ -132,8 +141,10 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
         name = raw.decode(errors="replace")
         text = value.decode(errors="replace")[:100_000]
         quoted = quote(name, safe="")
+
         owner = {"host": text, "task": text, "pid": 10**30, "since": float("inf")}
         run = {"outcome": "failed", "by": owner, "began": -1e99, "ended": float("nan"), "error": text}
+
         dead = add_dead_job(client, name, value, text)
         changed = client.config(name).update_stored({"field": text}).revision
         report = {"name": text, "error": text, "schema": text, "kept": [text], "revision": 1, "rejected": changed}
@@ -149,6 +160,7 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
         }
         for key, stored in records.items():
             client.put(key, stored, lease=lease)
+
         client.put(name + "/raw", value)
         for record in (
             *(f"services/{quoted}/{part}" for part in ("b", "!drain/b")),
@@ -159,6 +171,7 @@ def hostile_data(client: coord.Client, values: list[bytes]) -> list[str]:
             client.put("coord/" + record, value[:50_000])
         for recipe in (b"services", b"queues", b"every", b"config"):
             client.put(b"coord/%s/%s/x" % (recipe, raw), value[:100])
+
         paths += [f"{page}?name={quoted}" for page in ("service", "lock", "queue", "job", "config", "history")]
         paths += [f"queue-job?name={quoted}&id={dead}", f"history?since={quote(raw)}&q={quote(raw)}&group={quoted}"]
         paths += [f"keys?key=raw/{quote(raw)}", f"tail?q={quote(raw)}", f"actions/revoke?lease={lease:x}&lock={quoted}"]

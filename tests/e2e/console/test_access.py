@@ -53,11 +53,16 @@ def log_in(browser, user: str, password: str = "secret", **fields: str):
 def test_logins_are_logged_and_limited_and_lead_only_to_own_pages(store, caplog):
     caplog.set_level(logging.INFO, "coord.console.audit")
     enable_users(store)
+
     with mounted(store) as browser:
+        # After five failures, even the right password is refused.
         assert [log_in(browser, "root", "wrong").status_code for _ in range(6)] == [401] * 5 + [429]
         assert log_in(browser, "root").status_code == 429
+
+        # A login never redirects to another site or to an action.
         for target in ("//evil.example", "https://evil.example/", "/\\evil.example", "../x", "actions/purge?name=a"):
             assert str(log_in(browser, "ana", next=target).url) == "http://localhost/ops/"
+
     assert re.search(
         "'root' from testclient: login failed.*refused.*'ana' from testclient: logged in", caplog.text, re.S
     )
@@ -71,8 +76,10 @@ def test_users_see_only_the_buttons_that_they_may_use(store):
     store.periodic_job("backup").pause()
     contend(store, lease := store.lease.grant(600).id, "ledger", "host", 1)
     enable_users(store)
+
     paths = ["queue?name=orders", "job?name=backup", "config?name=/app/", "service?name=web", "locks"]
     paths.append(f"cluster?q={lease:x}")
+
     with mounted(store) as browser:
         for user in ("root", "ana"):
             log_in(browser, user)
@@ -86,19 +93,24 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
     store.queue("mail").put_many(range(100))
     for name in ("cart", "credit", "hidden"):
         contend(store, store.lease.grant(600).id, name, "host", 1)
+
     store.auth.add_user("bo", "secret")
     store.auth.add_role("bo")
     store.auth.grant_role("bo", "bo")
     for key, prefix in (("c", True), ("coord/queues/mail/", True), ("single", False)):
         store.auth.grant("bo", key, prefix=prefix, access=Access.READ)
     enable_users(store)
+
     examined = Mock(wraps=lock_index._may_contend)
     monkeypatch.setattr(lock_index, "_may_contend", examined)
     monkeypatch.setattr(lock_index, "_PAGE", 10)
+
     with mounted(store) as browser:
         log_in(browser, "bo")
         until(lambda: "Still scanning" not in loaded(browser, "locks"), "the scan has finished")
         assert all(name in loaded(browser, "locks") for name in ("cart", "credit"))
+
+    # There are 100 jobs.
     assert examined.call_count < 50
 
 
@@ -107,6 +119,7 @@ def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
     with mounted(store, allowed_hosts=["localhost", "ops.example"]) as browser:
         assert "--public-url" in browser.get("", headers=headers).text
         assert browser.get("", headers={b"Host": b"localhost:\xb2"}).status_code == 403
+
     console = Console(store.endpoints, token=TOKEN, public_url="https://Ops.example:8443/")
     with TestClient(console, "https://ops.example", headers=headers) as proxied:
         assert proxied.post("login", data={"token": TOKEN}).is_success
@@ -119,16 +132,19 @@ def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(
     (cert, key) = authority.issue("server")
     tls = authority.tls("root")
     flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
+
     with closing(Port()) as port:
         url = f"https://127.0.0.1:{port.number}"
         fresh_server(*flags, "--bcrypt-cost=4", client_url=url, probe=False)
         with coord.connect(url, tls=tls, timeout=PATIENCE) as client:
             client.put("ready", "")
+
             with TestClient(Console(url, tls=tls, token=TOKEN), "http://localhost") as browser:
                 assert browser.get("keys", params={"token": TOKEN}).is_success
                 enable_users(client)
                 until(lambda: browser.get("keys").status_code == 401, "the session needs a login")
             assert client.drains("web").add(reason="update").by.startswith("root (")
+
         with TestClient(Console(url, tls=tls, token=TOKEN, certificate_user=True), "http://localhost") as browser:
             assert browser.get("keys").status_code == 401
             for password in ("wrong", ""):
@@ -139,13 +155,18 @@ def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(
 def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, capsys):
     service = yaml.safe_load((ROOT / "deploy/compose.yaml").read_text())["services"]["console"]
     *_, deployment = yaml.safe_load_all((ROOT / "deploy/kubernetes-console.yaml").read_text())
+
+    # The last argument is the path of the token file, which differs.
     *command, _ = service["command"]
     assert deployment["spec"]["template"]["spec"]["containers"][0]["args"][:-1] == command
     assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+
     (tmp_path / "token").write_text(TOKEN + "\n")
     words = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
+
     assert "requires --token-file" in run_cli(capsys, *words[:-1])[2]
     assert "needs a cluster with users" in run_cli(capsys, *words)[2]
+
     enable_users(store)
     with subprocess.Popen(
         [sys.executable, "-m", "coord", *words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -154,6 +175,7 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
             assert process.stdout is not None
             printed = process.stdout.readline()
             url = printed.split()[-1].replace("0.0.0.0", "127.0.0.1")
+
             with httpx2.Client(base_url=url, follow_redirects=True, timeout=PATIENCE) as browser:
                 form = hidden_fields(browser.get("queue?name=mail").text)
                 assert browser.post("login", data=form | {"token": "wrong"}).status_code == 401
@@ -161,11 +183,13 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
                 page = browser.post("login", data=form | {"user": "root", "password": "secret"})
                 assert str(page.url) == url + "queue?name=mail"
                 assert "Read-only" in page.text
+
                 with coord.connect(store.endpoints, user="root", password="secret") as root:
                     root.auth.disable()
                 until(lambda: "needs a cluster with users" in browser.get("keys").text, "the console refuses")
         finally:
             process.terminate()
+
         assert TOKEN not in printed + process.stdout.read()
 
 

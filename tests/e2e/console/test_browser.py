@@ -74,6 +74,7 @@ def visit(browser: Browser):
 
 
 def press(page: Page, label: str) -> None:
+    """Click a button of the open dialog."""
     page.locator("dialog[open]").get_by_role("button", name=label).click()
 
 
@@ -89,10 +90,13 @@ def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, clie
         page = visit(url, "locks?q=nightly")
         row = page.get_by_role("row").filter(has_text="nightly")
         expect(row).to_contain_text(f"pid {holder.pid}")
+
         contend(client, client.lease.grant(60).id, "nightly", "standby", 7)
         expect(row).to_contain_text("1 waiting")
+
         page.keyboard.press("/")
         holder.kill()
+
     expect(row).to_contain_text("standby (pid 7)")
     expect(page.locator("#search")).to_be_focused()
     assert page.evaluate("window.notReloaded")
@@ -100,17 +104,22 @@ def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, clie
 
 def test_a_deadlock_appears_and_is_broken(url, client, visit):
     page = visit(url, "")
+
+    # Two leases each hold one lock and wait for the other.
     first = client.lease.grant(60).id
     second = client.lease.grant(60).id
     for lease, name, pid in ((first, "left", 1), (second, "right", 2), (first, "right", 1), (second, "left", 2)):
         contend(client, lease, name, "host", pid)
     client.put("bystander", lease=second)
+
     page.get_by_role("listitem").filter(has_text="deadlock").get_by_role("link", name="Lock right").click()
     expect(page.locator(".graph .edge.stuck")).to_have_count(2)
+
     page.get_by_role("button", name="Break").click()
     for text in ("key bystander", "queue of lock left", "keeps running"):
         expect(page.locator("dialog[open]")).to_contain_text(text)
     assert client.lease.time_to_live(second).exists
+
     press(page, "Break lock")
     expect(page.locator(".graph")).to_have_count(0)
     assert [lock.holders[0].lease for lock in client.lock_graph("right").locks] == [first]
@@ -119,14 +128,17 @@ def test_a_deadlock_appears_and_is_broken(url, client, visit):
 def test_a_drained_instance_gets_no_requests(url, client, visit):
     with client.register("api", "a:1"), client.register("api", "b:1"), client.discover("api") as view:
         page = visit(url, "service?name=api")
+
         page.get_by_role("row").filter(has_text="a:1").get_by_role("button", name="Drain").click()
         page.get_by_label("Reason").fill("kernel update")
         page.keyboard.press("Enter")
         expect(page.get_by_role("region", name="Drains")).to_contain_text("kernel update")
         until(lambda: {view.pick().address for _ in range(50)} == {"b:1"}, "only b is picked")
+
         page.get_by_role("button", name="Remove drain").click()
         press(page, "Remove drain")
         until(lambda: view.pick().address == "a:1", "a is picked again")
+
     expect(page.get_by_role("region", name="Recently left").get_by_text("deregistered")).to_have_count(2)
 
 
@@ -143,18 +155,23 @@ def test_a_dead_job_is_retried(url, client, visit):
 def test_two_editors_of_one_configuration_conflict(url, client, visit):
     config = client.config("/editors/")
     config.update_stored({"limit": "1"})
+
+    # Both editors open the same value. The second one to save gets a conflict.
     pages = [visit(url, "config?name=/editors/") for _ in range(2)]
     for page in pages:
         page.get_by_role("button", name="Edit").click()
         expect(page.get_by_role("textbox", name="Value")).to_have_value("1")
+
     for page, value, outcome in zip(pages, "23", ("Changed limit", "Someone else changed limit"), strict=True):
         page.get_by_role("textbox", name="Value").fill(value)
         press(page, "Review change")
         expect(page.locator("dialog[open]")).to_contain_text(f"+ limit = {value}")
         press(page, "Save")
         expect(page.get_by_text(outcome)).to_be_visible()
+
     assert config.stored().texts == {"limit": "2"}
     assert config.history()[-1].author.endswith("(console)")
+
     pages[0].get_by_role("button", name="Roll back to this").click()
     press(pages[0], "Roll back")
     until(lambda: config.stored().texts == {"limit": "1"}, "the rollback is applied")
@@ -164,17 +181,21 @@ def test_the_page_recovers_from_a_restart_without_missing_an_event(fresh_server,
     server = fresh_server()
     with serve(server.endpoint) as url, coord.connect(server.endpoint) as client:
         page = visit(url, "tail")
+
         client.put("event/0")
         expect(page.locator("tbody tr")).to_have_count(1)
+
         server.kill()
         expect(page.locator("#stale")).to_contain_text("Showing data from")
         expect(page.locator("tbody tr")).to_have_count(1)
+
         server.start()
         for number in range(1, 10):
             client.put(f"event/{number}", timeout=30)
         expect(page.locator("tbody a")).to_have_text([f"event/{number}" for number in reversed(range(10))])
         expect(page.locator("#status")).to_have_text("Live")
         assert page.evaluate("window.notReloaded")
+
     expect(page.locator("#stale")).to_contain_text("The console is")
 
 
@@ -193,10 +214,12 @@ def sample() -> Iterator[tuple[str, coord.Client]]:
 def test_twenty_visible_tabs_stay_live(sample, visit):
     url, client = sample
     page = visit(url, "tail?q=twenty")
+
     page.evaluate("void (window.tabs = [window, ...Array.from({length: 19}, () => open(location.href))])")
     # Functions are passed to `evaluate`, because `wait_for_function` needs `eval`, which the CSP forbids.
     count = "text => tabs.filter(tab => !tab.document.hidden && tab.document.body?.textContent.includes(text)).length"
     until(lambda: page.evaluate(count, "Nothing matches") == 20, "all tabs have loaded")
+
     client.put("twenty", "seen by all")
     until(lambda: page.evaluate(count, "seen by all") == 20, "all tabs show the event")
 
@@ -204,18 +227,24 @@ def test_twenty_visible_tabs_stay_live(sample, visit):
 def test_the_tail_can_be_filtered_and_paused_with_the_keyboard(sample, visit):
     url, client = sample
     page = visit(url, "")
-    page.keyboard.press("8")
+    page.keyboard.press("8")  # the shortcut of the page "Tail"
     page.wait_for_url("**/tail")
+
     page.keyboard.press("/")
     page.keyboard.insert_text("typed/")
     expect(page.get_by_text("Nothing matches the filter")).to_be_visible()
+
     page.locator("main").press("p")
     expect(page.locator("#status")).to_have_text("Paused")
     until(lambda: not page.evaluate("refreshing"), "the last refresh has ended")
+
+    # While paused, the page does not show an event that the console already has.
     client.put("typed/key")
     until(lambda: "typed/key" in page.request.get(page.url).text(), "the console has the event")
+
     assert not page.evaluate("poll(), refreshing")
     expect(page.locator("tbody a")).to_have_count(0)
+
     page.keyboard.press("p")
     expect(page.locator("tbody a")).to_have_text(["typed/key"])
 
@@ -229,11 +258,15 @@ def test_another_local_server_does_not_receive_the_cookie(sample, visit):
     received: list[str] = []
     url = urlsplit(sample[0])
     page = visit(url.geturl(), "")
+
+    # Browsers send a host's cookies to all its ports, so lead the browser to another server on this host.
     with ThreadingHTTPServer(("127.0.0.1", 0), Thief) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         with page.expect_navigation():
             page.evaluate(f"location = 'http://127.0.0.1:{server.server_port}/'")
         server.shutdown()
+
+    # Add what the console tells a visitor without a token. None of it may contain a secret.
     received += (httpx2.get(f"http://{url.netloc}/{path}", follow_redirects=True).text for path in ("", "locks"))
     (cookie,) = page.context.cookies()
     assert len(received) > 2
@@ -258,8 +291,10 @@ def test_pages_are_accessible(sample, visit):
         assert [each for each in found if each["impact"] in ("serious", "critical")] == [], page.url
 
     for path in all_pages(client).values():
-        load(page, root + path + "?q=discount" * (path == "tail") + "?group=members" * (path == "history"))
+        query = {"tail": "?q=discount", "history": "?group=members"}.get(path, "")
+        load(page, root + path + query)
         check_accessibility()
+
     page.goto(root + "locks")
     page.get_by_role("button", name="Break").first.click()
     expect(page.locator("dialog[open]")).to_be_visible()

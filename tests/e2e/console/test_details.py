@@ -26,11 +26,13 @@ def store(fresh_server) -> Iterator[coord.Client]:
 def test_a_job_has_a_page_with_its_payload_and_failures(store):
     add_dead_job(store, "mail", "x" * 5000 + "the end", "mailbox full")
     (dead,) = store.queue("mail").dead()
+
     with mounted(store) as browser:
         page = follow(browser, loaded(browser, "queue?name=mail"), dead.id)
         assert "the end" in section(page, "Payload")
         for text in (f"pid {os.getpid()}", "ConnectionError", "mailbox full", "in add_dead_job"):
             assert text in section(page, "Failures")
+
         store.queue("mail").discard(dead.id)
         until(lambda: "not in the queue" in loaded(browser, f"queue-job?name=mail&id={dead.id}"), "the job is gone")
 
@@ -63,9 +65,11 @@ def test_a_running_job_shows_its_process_and_any_unfinished_job_can_be_cancelled
 def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
     waiting = [store.queue("mail").put("soon") for _ in range(21)]
     delayed = store.queue("mail").put("later", delay="1h")
+
     with mounted(store) as browser:
         first = loaded(browser, "queue?name=mail")
         second = follow(browser, first, "Next page")
+
     assert re.findall(r'id=([\w-]+)">[\w-]+</a>', section(first, "Ready") + section(second, "Ready")) == waiting
     assert re.findall(r'id=([\w-]+)">[\w-]+</a>', section(first, "Delayed")) == [delayed]
 
@@ -74,9 +78,11 @@ def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):
     store_jobs(store, "mail", 101, "dead")
     ids = [job.id for job in store.queue("mail").dead()]
     monkeypatch.delattr(coord.aio.Queue, "dead")  # it has one timeout for all jobs
+
     with mounted(store) as browser:
         second = follow(browser, loaded(browser, "queue?name=mail"), "Next page")
         assert re.findall(r">([\w-]+)</a><small>", section(second, "Dead jobs")) == ids[20:40]
+
         form = hidden_fields(loaded(browser, "actions/retry?name=mail"))
         assert browser.post("actions/retry?name=mail", data=form).text == "Retried 101 jobs of mail"
 

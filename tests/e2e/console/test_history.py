@@ -51,6 +51,7 @@ def replays(monkeypatch) -> list[str | None]:
 
 
 def rows(page: str, title: str) -> list[str]:
+    """Return the text of each row in a section's table, without the header."""
     found = re.findall(r"<tr.*?</tr>", section(page, title), re.DOTALL)[1:]
     return [" ".join(html.unescape(re.sub("<[^>]+>", " ", row)).split()) for row in found]
 
@@ -66,15 +67,17 @@ def hold_in_turn(client: coord.Client, name: str) -> None:
 
 def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
     hold_in_turn(store, "invoices")
+
     with mounted(store) as browser:
         page = loaded(browser, "lock?name=invoices")
-        assert re.findall(
-            r'<span title="([^"]*)"', page.partition('class="timeline"')[2].partition("</section>")[0]
-        ) == ["web-1 (pid 401)", "web-2 (pid 400)"]
+        drawing = page.partition('class="timeline"')[2].partition("</section>")[0]
+        assert re.findall(r'<span title="([^"]*)"', drawing) == ["web-1 (pid 401)", "web-2 (pid 400)"]
+
         current, previous = rows(page, "Holders and waiters")
         assert re.match(r"web-2 .* still holding", current)
         assert previous.startswith("web-1")
         assert "begins at revision" in page
+
         earlier = loaded(browser, "lock?name=invoices&until=1h")
         if store.history().has_times:
             assert not rows(earlier, "Holders and waiters")
@@ -88,10 +91,12 @@ def test_a_change_of_leader_links_to_the_events_around_it(store):
         pass
     for _ in range(30):
         store.lock("noise").acquire().release()
+
     with store.election("scheduler").lead("second"), mounted(store) as browser:
         page = follow(browser, loaded(browser, "locks"), "scheduler")
         me = f"pid {os.getpid()}"
         until(lambda: me in section(loaded(browser, "lock?name=scheduler"), "Queue now"), "the leader is named")
+
         assert [row.split()[0] for row in rows(page, "Leaders and candidates")] == ["second", "first"]
         around = loaded(browser, html.unescape(re.findall(r'"/ops/(history\?around=[^"]*)', page)[-1]))
     assert "first on" in re.findall('<tr class="selected">.*?</tr>', around, re.DOTALL)[0]
@@ -105,13 +110,16 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
     hold_in_turn(store, "invoices")
     store.config("/app/", author="ann").update_stored({"level": "debug"})
     add_dead_job(store, "mail", "dear ana", "mailbox full")
+
     with mounted(store) as browser:
         assert names("") == {"invoices", "/app/", "mail"}
         assert names("q=web-2") == names("q=(pid 401") == names("name=invoices") == {"invoices"}
         assert names("group=changes") == {"/app/"}
+
         if store.history().has_times:
             assert names("since=1h") == names("")
             assert names("until=2001-01-01 03:12") == set()
+
         assert "is not a time" in loaded(browser, "history?since=yesterday")
         assert "dear ana" in follow(browser, loaded(browser, "history"), "Show job")
 
@@ -119,10 +127,12 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
 def test_values_are_not_sent_until_they_are_shown(store):
     add_dead_job(store, "mail", "private payload", "private message")
     paths = ("history", "history?name=mail", f"queue-job?name=mail&id={store.queue('mail').dead()[0].id}")
+
     with store.election("primary").lead("postgres://app:private@db/shop"), mounted(store, show_values=False) as browser:
         for path in (*paths, "lock?name=primary"):
             assert "private" not in loaded(browser, path), path
         assert "ConnectionError" in loaded(browser, paths[-1])
+
         browser.post("values", data=hidden_fields(loaded(browser, "history")))
         for path in paths:
             assert "private message" in loaded(browser, path), path
@@ -132,13 +142,16 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
     with mounted(store) as browser:
         assert "Reload the page" in browser.get("lock?name=slow", headers=REFRESH).text
         assert not replays
+
         browser.get("lock?name=slow")
         loaded(browser, "history")
+
         hold_in_turn(store, "slow")
         paths = ("lock?name=slow", "history?q=slow")
         until(lambda: all("(pid 400)" in browser.get(each, headers=REFRESH).text for each in paths), "it is followed")
         for path in paths:
             loaded(browser, path)
+
     assert replays == ["slow", None]
 
 
@@ -160,15 +173,19 @@ def test_users_see_only_the_history_that_they_may_read(store):
     store.auth.grant("ana", "", prefix=True, access=Access.READ)
     contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
     hold_in_turn(store, "ana/lock")
+
     store.auth.enable()
+
     with ExitStack() as stack:
         root = stack.enter_context(coord.connect(store.endpoints, user="root", password="password"))
         ana = log_in("ana")
         assert "hidden-host" in everything(ana)
+
         root.auth.revoke("ana", "", prefix=True)
         until(lambda: "hidden-host" not in ana.get("locks").text, "the console has noticed")
         until(lambda: "may not read" in ana.get("history").text, "it serves pages again")
         assert "hidden-host" not in everything(ana)
+
         assert "web-1" in loaded(ana, "lock?name=ana/lock")
         assert ana.get("queue-job?name=mail&id=1").status_code == 403
 
@@ -180,15 +197,19 @@ def test_an_outage_does_not_restore_revoked_access(fresh_server):
             store.auth.add_user(user, "password")
             store.auth.add_role(user)
             store.auth.grant_role(user, user)
+
         store.auth.grant("ana", "", prefix=True, access=Access.READ)
         contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
         store.auth.enable()
+
         with mounted(store) as ana:
             ana.post("login", data=hidden_fields(ana.get("").text) | {"user": "ana", "password": "password"})
             assert "hidden-host" in loaded(ana, "history")
+
             with coord.connect(server.endpoint, user="root", password="password") as root:
                 root.auth.revoke("ana", "", prefix=True)
             until(lambda: "no read permission" in ana.get("history").text, "the console has noticed")
+
             server.kill()
             until(lambda: ana.get("history").status_code != 403, "the outage is noticed")
             assert "hidden-host" not in ana.get("history").text
@@ -199,6 +220,7 @@ def test_an_earlier_time_extends_the_replay(monkeypatch):
     with ServerProcess("bundled") as server, coord.connect(server.start().endpoint) as store:
         hold_in_turn(store, "invoices")
         store.put("later", "")
+
         with mounted(store) as browser:
             assert "web-1" not in loaded(browser, "history")
             assert "web-1" in loaded(browser, "history?since=1h")
@@ -208,18 +230,23 @@ def test_an_earlier_time_extends_the_replay(monkeypatch):
     ("steps", "over_time"), [((0, 0, 0, 0.1, 1, 3600), True), ((0, 5, -3), False), ((0, 5, None), False)]
 )
 def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_time: bool):
+    """Time advances by one of `steps` between events, and None is an event without a time."""
     for seed in range(20):
         choose = random.Random(seed).choice
         now = 1e9
         events = list[HistoryEvent]()
         for revision in range(timeline.MAX_TENURES + 10):
-            now += (step := choose(steps)) or 0
+            step = choose(steps)
+            now += step or 0
             events.append(HistoryEvent(revision, "lock", "a", "", "", time=now, clock="" if step is None else "server"))
+
         tenures = [Tenure("lock", "a", f"{a.revision:03}", 1, a, a, b) for a, b in pairwise(events)]
+
         drawn = timeline.lay_out(tenures[::-1], None, None)
         assert drawn is not None
         assert drawn.over_time == over_time
         assert len(drawn.lanes) == timeline.MAX_TENURES
+
         bars = [bar for (bar,) in drawn.lanes.values()]
         assert all(0 <= a.x <= round(a.x + a.width, 2) <= b.x <= 100 for a, b in pairwise(bars))
 

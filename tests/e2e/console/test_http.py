@@ -35,10 +35,13 @@ def store(fresh_server) -> Iterator[coord.Client]:
 def test_a_value_that_a_running_process_would_reject_is_refused(store):
     typo = store.config("/app/").update({"workers": "eight"}).revision
     store.put("/app/workers", "4")
+
     with mounted(store) as browser:
+        # The form is prepared before the process starts, so only the submission can be refused.
         form = hidden_fields(loaded(browser, "actions/save-field?name=/app/&field=workers&value=eight"))
         with store.config("/app/", defaults={"workers": 1}, author="web-1"):
             until(lambda: store.range("coord/config-", prefix=True).count == 2, "the process has reported")
+
             for response in (
                 browser.post("actions/save-field", data=form),
                 browser.get(f"actions/rollback?name=/app/&to={typo}"),
@@ -46,16 +49,20 @@ def test_a_value_that_a_running_process_would_reject_is_refused(store):
                 assert response.status_code == 400
                 assert "(for web-1)" in response.text
             assert "no running process has a field" in loaded(browser, "actions/save-field?name=/app/&field=x&value=1")
+
     assert store.get("/app/workers").text == "4"
 
 
 def test_foreign_requests_change_nothing(store, caplog):
     caplog.set_level(logging.INFO, "coord.console.audit")
     lease = store.lease.grant(600).id
+
     with mounted(store) as browser:
         prompt = browser.get(f"actions/revoke?lease={lease:x}&confirmed=1")
         assert "default-src 'none'; script-src 'self'" in prompt.headers["content-security-policy"]
         form = hidden_fields(prompt.text)
+
+        # Another host name, origin or site.
         for headers in (
             {"Host": "rebound.example"},
             {"Host": "localhost.rebound.example:80", "Origin": "http://localhost.rebound.example:80"},
@@ -66,12 +73,19 @@ def test_foreign_requests_change_nothing(store, caplog):
         ):
             assert browser.post("actions/revoke", data=form, headers=headers).status_code == 403
             assert browser.get("keys", headers=headers).status_code == 403
+
+        # A wrong CSRF token.
         for csrf in ("", "é", "x" * 43):
             assert browser.post("actions/revoke", data=form | {"csrf": csrf}).status_code == 403
+
+        # No session.
         for path in (*PAGES.values(), "?token=wrong"):
             assert browser.get(path, headers={"Cookie": ""}).status_code == 401
+
+        # The same form works when it comes from the console's own page.
         assert store.lease.time_to_live(lease).exists
         assert browser.post("actions/revoke", data=form).status_code == 200
+
     assert not store.lease.time_to_live(lease).exists
     assert f"Revoked lease {lease:x}" in caplog.text
 
@@ -79,6 +93,7 @@ def test_foreign_requests_change_nothing(store, caplog):
 def test_the_console_is_read_only_by_default(store):
     lease = store.lease.grant(600).id
     contend(store, lease, "held", "host", 1)
+
     with serve(store.endpoints[0], write=False) as url, httpx2.Client(base_url=url.partition("?")[0]) as browser:
         browser.get(url)
         assert "data-action" not in loaded(browser, "locks")
@@ -91,6 +106,8 @@ def test_a_lock_that_has_changed_hands_is_not_broken(store):
             until(lambda: "Break" in loaded(browser, "locks"), "the lock is shown")
             action = re.findall(r'data-action="/ops/([^"]*)"', loaded(browser, "locks"))[0]
             form = hidden_fields(loaded(browser, html.unescape(action)))
+
+        # The dialog is confirmed only after the release.
         assert "already released" in browser.post("actions/revoke", data=form).text
         assert store.instances("bystander")
 
@@ -107,10 +124,14 @@ def test_a_rollback_does_not_overwrite_a_change_that_was_not_shown(store):
     config = store.config("/app/")
     first = config.update_stored({"a": "1"}).revision
     config.update_stored({"a": "2"})
+
     with mounted(store) as browser:
         form = hidden_fields(loaded(browser, f"actions/rollback?name=/app/&to={first}"))
+
+        # Someone else changes the value while the dialog is open.
         config.update_stored({"a": "3"})
         assert browser.post("actions/rollback", data=form).status_code == 409
+
     assert config.stored().texts == {"a": "3"}
 
 
@@ -125,10 +146,13 @@ def test_a_stuck_job_is_traced_to_its_lock_and_freed(store):
     restocked = threading.Event()
     contend(store, store.lease.grant(600).id, "warehouse", "stocktake", 1)
     store.every("50ms", name="restock").start(restock)
+
     with mounted(store) as browser:
         overview = until(lambda: "may be stuck" in (page := loaded(browser, "")) and page, "the job is reported")
         assert "overrun" in loaded(browser, "queues")
         job = until(lambda: "is waiting for" in (page := follow(overview, r"job\?")) and page, "its lock is known")
+
+        # From the job to its lock, and from there to the dialog that breaks it.
         dialog = follow(follow(job, r"lock\?"), "actions/revoke")
         assert not restocked.is_set()
         browser.post("actions/revoke", data=hidden_fields(dialog)).raise_for_status()
@@ -144,18 +168,23 @@ def test_the_actions_of_queues_jobs_and_services(store):
     job = store.periodic_job("backup")
     add_dead_job(store, "mail", "dead", "reason")
     mail.put("waiting")
+
     with mounted(store) as browser:
         for verb in ("pause", "resume"):
             confirm(f"{verb}-queue?name=mail")
             confirm(f"{verb}-job?name=backup")
             assert mail.is_paused() == job.status().paused == (verb == "pause")
+
         confirm("run-job?name=backup")
         assert job.status().run_requested
+
         confirm("purge?name=mail&dead=1")
         assert mail.depth().dead == 0
         assert mail.depth().queued == 1
+
         confirm("purge?name=mail")
         assert not mail.depth().queued
+
         confirm("drain?name=orders", reason="migration", duration="1h")
         assert [(each.instance, bool(each.until)) for each in store.drains("orders").list()] == [(None, True)]
 
@@ -175,6 +204,7 @@ def test_pages_show_the_sample_data(store):
         "keys?key=/shop/db/host": ["db-2", "db-1"],
         "cluster": ["leader<", r"worker-1 \(pid 4121\)"],
     }
+
     with sample_data(store), mounted(store) as browser:
         for path, texts in expected.items():
             until(partial(shows, path, texts), f"{path} shows {texts}")
@@ -183,7 +213,9 @@ def test_pages_show_the_sample_data(store):
 def test_the_browser_is_opened_without_a_secret_in_its_arguments(monkeypatch, tmp_path):
     opened: SimpleQueue[str] = SimpleQueue()
     monkeypatch.setattr("webbrowser.open", opened.put)
+
     _open_browser("http://127.0.0.1:1/hidden/?token=hidden", tmp_path)
+
     (page,) = tmp_path.iterdir()
     assert opened.get(timeout=PATIENCE) == page.as_uri()
     assert "/hidden/?token=hidden" in page.read_text()
@@ -191,15 +223,18 @@ def test_the_browser_is_opened_without_a_secret_in_its_arguments(monkeypatch, tm
 
 def test_hostile_data_is_escaped_and_breaks_no_page(store):
     values = [HTML, b"\xff\xfe\x00\xc3", HTML * 14_000, b"[" * 20_000, b'{"host":"\\ud800","address":[],"tries":{}}']
+
     with mounted(store) as browser:
         paths = hostile_data(store, values)
         store.put(b"k" * 1_000_000 + b"/x", HTML)
         until(lambda: "kkkk" in loaded(browser, "tail"), "the watch has caught up")
+
         for path in paths:
             page = loaded(browser, path)
             assert "<img src=x" not in page
             assert "<script>" not in page
             assert len(page) < 500_000, path
+
         for path in (
             "lock",
             "queue",
@@ -213,10 +248,13 @@ def test_hostile_data_is_escaped_and_breaks_no_page(store):
 
 
 def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, monkeypatch):
+    # The scan never finishes.
     monkeypatch.setattr("coord.console.lock_index.LockIndex.scan", lambda *_: asyncio.Event().wait())
     contend(store, store.lease.grant(600).id, "ledger", "holder", 1)
+
     with mounted(store) as browser:
         assert "This lock is free" not in browser.get("lock?name=ledger").text
+
         contend(store, store.lease.grant(600).id, "ledger", "waiter", 2)
         until(lambda: "waiter" in browser.get("tail").text, "the console has seen the waiter")
         for path in ("", "locks", "lock?name=ledger", "job?name=backup", "cluster"):
@@ -232,10 +270,12 @@ def test_the_tree_counts_and_pages_folders_of_any_size(store):
         for key in keys[start : start + 100]:
             txn.put(key, "")
         txn.commit()
+
     with mounted(store) as browser:
         pages = [loaded(browser, "keys")]
         while following := re.findall(r'href="/ops/([^"]*)">Next', pages[-1]):
             pages.append(loaded(browser, html.unescape(following[0])))
+
     assert re.findall(r">(leaf\d+)<", "".join(pages)) == keys[450:510]
     assert re.findall(r"(\d+) keys<", "".join(pages)) == ["450", "2"]
 
@@ -253,9 +293,11 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
             client.auth.add_role(user)
             client.auth.grant_role(user, user)
         client.auth.grant("ana", "ana/", prefix=True, access=Access.READ)
+
         client.put("ana/note", "for-ana")
         contend(client, lease := client.lease.grant(600).id, "classified", "host", 1)
         contend(client, client.lease.grant(600).id, "ana/her-lock", "host", 2)
+
         client.auth.enable()
 
     with serve(server.endpoint) as url, ExitStack() as stack:
@@ -269,15 +311,20 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
             return browser
 
         assert httpx2.get(url.replace("/?", "?")).headers["location"] == url
+
+        # Twenty refreshes in two sessions of one user share one watch.
         root = log_in("root", "root-password")
         until(lambda: watchers() == 1, "root is watching")
         for browser in (root, log_in("root", "root-password")) * 10:
             assert browser.get("tail", headers={"X-Refresh": "1"}).status_code == 200
         assert watchers() == 1
+
+        # Another user has her own watch, and sees only her own keys.
         assert log_in("root", "wrong").get("keys").status_code == 401
         ana = log_in("ana", "ana-password")
         until(lambda: "for-ana" in loaded(ana, "tail"), "ana sees her events")
         assert watchers() == 2
+
         assert "her-lock" in loaded(ana, "locks")
         for path in ("locks", "keys", "tail", "cluster"):
             assert "classified" in loaded(root, path)
@@ -285,10 +332,14 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
             response = ana.get(path)
             assert response.status_code in (200, 403), path
             assert "classified" not in response.text
+
         form = hidden_fields(loaded(ana, "keys")) | {"lease": f"{lease:x}", "confirmed": "1"}
         assert ana.post("actions/revoke", data=form).status_code == 403
+
+        # Her watch ends when she logs out, and when she loses her role.
         assert ana.post("logout", data=form).status_code == 401
         until(lambda: watchers() == 1, "ana's watch has ended")
+
         ana = log_in("ana", "ana-password")
         until(lambda: watchers() == 2, "ana is watching again")
         with coord.connect(server.endpoint, user="root", password="root-password") as client:
@@ -302,18 +353,23 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
         assert run_cli(capsys, *shlex.split(html.unescape(shown))[1:])[0] == 0, shown
 
     with coord.connect(store.endpoints, namespace="-team a/") as team, mounted(store, namespace="-team a/") as browser:
-        team.put("leased", lease=(lease := team.lease.grant(600).id))
+        lease = team.lease.grant(600).id
+        team.put("leased", lease=lease)
         run_command_of(f"revoke?lease={lease:x}")
         assert team.get("leased") is None
+
         add_dead_job(team, "--key", "item", "reason")
         run_command_of("retry?name=--key")
         run_command_of("pause-queue?name=--key")
         assert team.queue("--key").depth().queued == 1
         assert team.queue("--key").is_paused() is True
+
         run_command_of(f"cancel?name=--key&id={team.queue('--key').waiting().jobs[0].id}")
         assert not team.queue("--key").depth().queued
+
         run_command_of("drain?name=-h&instance=-i")
         assert [drain.instance for drain in team.drains("-h").list()] == ["-i"]
+
         run_command_of("save-field?name=/app/&field=--user&value=-1")
         assert team.config("/app/").stored().texts == {"--user": "-1"}
         run_command_of("save-field?name=/app/&field=--user")
@@ -331,6 +387,7 @@ def test_commands_contain_no_credentials():
 def test_a_dialog_offers_no_command_that_would_store_another_value(store):
     changes = {"a&value=1": True, "a&value=" + "x" * 300: False, "a&value=%1b": False}
     changes["a%3Db&value=1"] = False
+
     with mounted(store) as browser:
         for change, offered in changes.items():
             assert ("data-copy" in loaded(browser, f"actions/save-field?name=/app/&field={change}")) == offered

@@ -37,6 +37,8 @@ def test_no_value_is_sent_until_the_switch_is_on(store, caplog):
         raise KeyError("classified")
 
     caplog.set_level(logging.INFO, "coord.console.audit")
+
+    # Every kind of value contains the word "classified".
     first = store.config("/shop/").update_stored({"discount": "classified 1"}).revision
     store.config("/shop/").update_stored({"discount": "classified 2"})
     add_dead_job(store, "mail", "classified", "classified")
@@ -46,24 +48,31 @@ def test_no_value_is_sent_until_the_switch_is_on(store, caplog):
     store.periodic_job("backup").run_now()
     store.every("1d", name="backup").start(fail)
     until(lambda: any(run.error for run in store.periodic_job("backup").status().runs), "the run has failed")
+
     showing = [PAGES[name] for name in ("overview", "service", "queue", "job", "config", "keys", "tail")]
     showing += [f"actions/{action}name=/shop/&field=discount" for action in ("edit-field?", "save-field?")]
     showing += [f"actions/rollback?name=/shop/&to={first}"]
+
     with (
         store.register("checkout", "redis://app:classified@db:1", metadata={"note": "classified"}),
         mounted(store, show_values=False) as browser,
     ):
+        # Neither a GET nor a POST without the CSRF token turns the switch on.
         browser.get("values", params=hidden_fields(loaded(browser, "keys")) | {"show": "1"})
         assert browser.post("values", data={"show": "1"}).status_code == 403
+
         for path in (*PAGES.values(), *showing):
             assert "classified" not in loaded(browser, path), path
         assert f"ConnectionError: {MASK}" in loaded(browser, PAGES["queue"])
         assert f"redis://app:{MASK}@db:1" in loaded(browser, "services")
         assert re.search("<textarea[^>]* required", loaded(browser, "actions/edit-field?name=/shop/&field=discount"))
+
         assert "classified 2" in press(browser, PAGES["config"], "Show values")
         for path in showing:
             assert "classified" in loaded(browser, path), path
+
         assert "classified" not in press(browser, PAGES["config"], "Show values")
+
     assert re.findall(r": (\w+) values", caplog.text) == ["showed", "hid"]
 
 
@@ -87,6 +96,7 @@ def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(sto
     caplog.set_level(logging.INFO, "coord.console.audit")
     texts = {"workers": "987001", "mode": "turbo", "note": "987002", "pin": "987003", "db": '{"password":"hunter2"}'}
     store.config("/app/").update_stored(texts)
+
     history = store.range("coord/config/", prefix=True).items[0].name.replace("%", "%25")
     config = "config?name=/app"
     paths = [config, "", "tail", f"keys?key={history}", "keys?key=/app/pin", "keys?key=/app/db"]
@@ -97,23 +107,30 @@ def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(sto
     with mounted(store, show_values=False) as browser:
         with store.config("/app/", Settings):
             until(lambda: visible(config) == {"987001", "turbo"}, "the schema is known")
+
         store.put("/app/workers", "987004 is invalid")
         assert "987004" not in visible(config)
+
+        # The switch shows everything but secrets.
         press(browser, config, "Show values")
         assert "987002" in visible(config)
         for path in paths:
             assert not re.search("987003|hunter2", loaded(browser, path)), path
         assert "data-copy" not in loaded(browser, "actions/save-field?name=/app/&field=pin&value=1")
+
         assert "987003" in press(browser, "keys?key=/app/pin", "Reveal secret")
         assert visible(config) & {"987003", "hunter2"} == {"987003"}
+
     assert "showed the secret in '/app/pin'" in caplog.text
 
 
 def test_the_history_shows_a_direct_write_and_the_part_that_changed(store):
     store.config("/app/").update_stored({"rules": "x" * 900 + "allow" + "y" * 900})
     store.put("/app/rules", "x" * 900 + "forbid" + "y" * 900)
+
     with mounted(store) as browser:
         history = loaded(browser, "config?name=/app/").partition("History")[2]
+
     assert re.search("Written directly.*xallowy.*xforbidy", history, re.DOTALL)
 
 
@@ -126,6 +143,7 @@ def test_editing_keeps_line_endings(store, stored, saved):
         for submitted in ("a\nb\nc\n", "a\r\nb\r\nc\r\n"):
             config.update_stored({"text": stored})
             form = hidden_fields(loaded(browser, "actions/edit-field?name=/app/&field=text"))
+
             review = browser.post("actions/save-field", data=form | {"value": submitted}).text
             assert browser.post("actions/save-field", data=hidden_fields(review)).is_success, html.unescape(review)
             assert config.stored().texts == {"text": saved}

@@ -49,6 +49,7 @@ def entries() -> dict[str, str]:
 
 
 def public_names() -> Iterator[tuple[str, object]]:
+    """Yield the dotted path and the value of everything that the reference must list."""
     for name in FACADES:
         module = importlib.import_module(name)
         yield from ((f"{name}.{each}", getattr(module, each)) for each in module.__all__)
@@ -76,12 +77,14 @@ def test_every_function_class_and_method_has_an_entry_with_its_signature() -> No
     for path, value in public_names():
         if inspect.isfunction(value) or inspect.isclass(value):
             paths[value].append(path)
+
     expected: dict[str, object] = {}
     for value, aliases in paths.items():
         path = next((alias for alias in aliases if alias in entries()), aliases[0])
         expected[path] = value
         if inspect.isclass(value):
             expected |= {f"{path}.{name}": member for name, member in public_members(value)}
+
     assert {"coord.Lock.acquire", "coord.aio.Client.lock", "coord.integrations.fastapi.Coord"} <= expected.keys()
     report([f"{path} has no entry" for path in expected if path not in entries()])
     functions = [path for path, value in expected.items() if inspect.isfunction(value)]

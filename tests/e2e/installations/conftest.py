@@ -18,6 +18,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(ROOT / name, source / name, symlinks=True)
     for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "CHANGELOG.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
+
     log = uv("build", "--python", sys.executable, source)
     assert "warning" not in log.lower().replace("warnings.py", ""), log
     return next(source.glob("dist/*.whl"))

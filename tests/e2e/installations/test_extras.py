@@ -46,4 +46,5 @@ def test_examples_run_with_the_oldest_versions(page: str, wheel: Path, tmp_path:
         *PAGES[page],
         wheel,
     )
+
     check_programs(ROOT / page, [str(python)], tmp_path)

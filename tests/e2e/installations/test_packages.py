@@ -28,6 +28,7 @@ def test_the_wheel_contains_every_file_of_the_package(wheel: Path) -> None:
         for path in (ROOT / folder).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
     }
+
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
 
@@ -37,6 +38,8 @@ def test_the_tutorial_runs_with_the_wheel_in_an_empty_environment(wheel: Path, t
     venv = tmp_path / "venv"
     folder = tmp_path / "tutorial"
     folder.mkdir()
+
     uv("venv", "--python", sys.executable, venv)
     uv("pip", "install", "--python", venv, "--constraint", ROOT / "constraints.txt", f"{wheel}[console]")
+
     run_tutorial(venv / "bin", folder)

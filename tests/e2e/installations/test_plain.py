@@ -30,6 +30,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(ROOT / name, clone / name, symlinks=True)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, clone)
+
     uv("venv", "--python", sys.executable, venv)
     uv("pip", "install", "--python", venv, "--constraint", ROOT / "constraints.txt", "--editable", clone)
     return project
@@ -41,6 +42,7 @@ def test_python_and_mypy_find_only_coord_beside_its_clone(project: Path) -> None
         "lock: coord.Lock = coord.lock('a')\n"
         "assert not any(map(importlib.util.find_spec, ['recipes', 'integrations', 'setup']))\n"
     )
+
     python = project / ".venv/bin/python"
     subprocess.run([python, "main.py"], cwd=project, check=True)
     subprocess.run([sys.executable, "-m", "mypy", "--python-executable", python, "main.py"], cwd=project, check=True)
@@ -68,6 +70,7 @@ def test_every_command_can_be_loaded(project: Path) -> None:
 def test_a_command_names_its_extra_and_writes_nothing(project: Path, tmp_path: Path, words: str, extra: str) -> None:
     command = [str(project / ".venv/bin/coord"), *words.split()]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+
     assert done.returncode
     assert f"{extra!r} extra" in done.stderr
     assert "Traceback" not in done.stderr
@@ -78,6 +81,7 @@ def test_an_http_check_needs_no_extra(project: Path, tmp_path: Path, coord_clien
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         address = f"127.0.0.1:{server.server_port}"
+
         words = ["register", "orders", address, "--check-http", f"http://{address}"]
         with (
             coord_client.discover("orders") as view,

@@ -61,10 +61,13 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             name = dict(getattr(report, "user_properties", ())).get("integration")
             if name is not None:
                 rows[str(name)][report.nodeid.partition("::test_")[2]] = word
+
     if not rows:
         return
+
     terminalreporter.section("integrations")
     terminalreporter.line("".join(f"{head:<18}" for head in ("", *SITUATIONS)))
+
     reasons = []
     for name in sorted(rows):
         module = importlib.import_module(f"tests.e2e.integrations.test_{name}")
@@ -75,6 +78,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             asserted = " ".join((getattr(module, f"test_{situation}").__doc__ or SITUATIONS[situation]).split())
             reasons.append(f"{name}, {situation}: {asserted}")
         terminalreporter.line("".join(f"{cell:<18}" for cell in (name, *(rows[name].get(s, "-") for s in SITUATIONS))))
+
     terminalreporter.line("")
     for each in sorted(reasons):
         terminalreporter.line(each)

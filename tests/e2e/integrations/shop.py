@@ -78,6 +78,7 @@ class Shop:
             process.signal(signal.SIGTERM)
             assert process.wait_for_exit() in (0, -signal.SIGTERM, 128 + signal.SIGTERM), process.text
             assert not self._registered(port)
+
             self._start(port)
 
     def _start(self, *ports: int) -> None:

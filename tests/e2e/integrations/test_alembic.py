@@ -92,12 +92,16 @@ def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(
         first.wait_for("migrating")
         with replica("30") as second:
             until(lambda: len(lock.contenders()) == 2, "the second process waits for the lock")
+
+            # Suspend the first process until its lease has expired.
             first.signal(signal.SIGSTOP)
             until(lambda: len(lock.contenders()) == 1, "it has the lock")
             first.signal(signal.SIGCONT)
+
             first.send_line("go on")
             assert first.wait_for_exit() == 1
             assert "LockLost" in first.text
+
             second.wait_for("migrating")
             second.send_line("go on")
             assert second.wait_for_exit() == 0

@@ -62,11 +62,13 @@ def runs(workers: Subprocess) -> list[tuple[str, int]]:
 
 
 def until_runs(workers: Subprocess, more: int, other_than: int = 0) -> None:
+    """Wait for `more` runs in processes `other_than` this one, and check that no tick has run twice."""
     before = len(runs(workers))
     until(
         lambda: len([process for _, process in runs(workers)[before:] if process != other_than]) >= more,
         f"{more} more runs",
     )
+
     ticks = [due for due, _ in runs(workers)]
     assert len(ticks) == len(set(ticks)), workers.text
 
@@ -79,6 +81,7 @@ def test_works(workers: Subprocess) -> None:
 def test_holder_killed(workers: Subprocess) -> None:
     """Another worker runs the next ticks."""
     until_runs(workers, 1)
+
     leader = runs(workers)[-1][1]
     os.kill(leader, signal.SIGKILL)
     until_runs(workers, 2, other_than=leader)
@@ -87,6 +90,7 @@ def test_holder_killed(workers: Subprocess) -> None:
 def test_server_restarted(workers: Subprocess, server: ServerProcess) -> None:
     """The jobs keep running."""
     until_runs(workers, 1)
+
     server.crash()
     until_runs(workers, 2)
 
@@ -94,6 +98,7 @@ def test_server_restarted(workers: Subprocess, server: ServerProcess) -> None:
 def test_clean_shutdown(workers: Subprocess, client: coord.Client) -> None:
     """A leader that exits is replaced immediately. Once all have exited, no lease is left."""
     until_runs(workers, 1)
+
     leader = runs(workers)[-1][1]
     os.kill(leader, signal.SIGTERM)
     until_runs(workers, 1, other_than=leader)

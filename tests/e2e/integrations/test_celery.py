@@ -183,6 +183,7 @@ def test_works(shop: Shop, client: coord.Client) -> None:
     """Only one of two beats sends. Workers respect a lock held elsewhere, and retry a rejected task."""
     beats = [shop.beat(), shop.beat()]
     until_compete(client, 2)
+
     with client.lock("stock"), client.unique("sync-alice"):
         worker = shop.worker()
         worker.wait_for("stock is locked")
@@ -190,22 +191,28 @@ def test_works(shop: Shop, client: coord.Client) -> None:
         worker.wait_for("Retry in")
         assert not worker.printed_at("synchronizing")
     worker.wait_for("synchronized alice")
+
     shop.send("report")
     worker.wait_for("stock is free")
+
     assert "".join(each.text for each in beats).count(SENDS) == 1
 
 
 @pytest.mark.parametrize("when", ["checked", "recorded"])
 def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, when: str) -> None:
+    # The first beat suspends itself with a task due, before or after it has recorded the run.
     first = shop.beat(STOP_WHEN=when)
     until(lambda: state_of(first.pid) == "T", "the beat stops before it sends")
     assert shop.sent() == 0
+
     second = shop.beat()
     second.wait_for(LEADS)
     if when == "checked":
         until(shop.sent, "the other beat sends the task")
+
     first.signal(signal.SIGCONT)
     until_compete(client, 2)  # the first one has noticed that it is no longer the leader
+
     for each in (first, second):
         each.signal(signal.SIGTERM)
         assert each.wait_for_exit() == 0, each.text
@@ -213,6 +220,7 @@ def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, wh
 
 
 def state_of(pid: int) -> str:
+    """Return the letter for a process's state in /proc. "T" means stopped."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
@@ -224,16 +232,21 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
     first = shop.beat(PERIOD="0.3")
     second = shop.beat(PERIOD="0.3")
     until_compete(client, 2)
+
     leader = until(lambda: next((each for each in (first, second) if each.printed_at(SENDS)), None), "one beat sends")
     other = second if leader is first else first
     leader.kill()
     other.wait_for(SENDS)
     other.kill()
+
+    # A task whose worker process is killed runs again.
     worker = shop.worker()
     shop.send("sync", "bob", 1)
     worker.wait_for("synchronizing bob in ")
     os.kill(int(worker.text.partition("synchronizing bob in ")[2].split()[0]), signal.SIGKILL)
     worker.wait_for("synchronized bob")
+
+    # This task adopts a lock, and then kills its own process.
     with client.lock("export") as held:
         shop.send("export", held.detach(ttl="10m"))
     worker.wait_for(f"adopted the lock with fence {held.fence}.")
@@ -244,6 +257,7 @@ def test_server_restarted(shop: Shop, server: ServerProcess) -> None:
     """The beat keeps sending."""
     beat = shop.beat(PERIOD="0.3")
     beat.wait_for(SENDS)
+
     server.crash()
     before = shop.sent()
     until(lambda: shop.sent() > before + 1, "it sends again")
@@ -254,14 +268,17 @@ def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
     first = shop.beat()
     worker = shop.worker()
     worker.wait_for("stock is free")
+
     worker.signal(signal.SIGTERM)  # Celery takes a few seconds to do this
     first.signal(signal.SIGTERM)
     assert first.wait_for_exit() == 0, first.text
+
     second = shop.beat()
     second.wait_for(LEADS)
     second.signal(signal.SIGTERM)
     assert second.wait_for_exit() == 0, worker.text
     assert worker.wait_for_exit() == 0, worker.text
+
     assert not second.printed_at(SENDS)
     until(lambda: not client.lease.list(), "no lease is left")
 

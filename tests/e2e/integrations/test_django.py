@@ -92,8 +92,10 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
     with follow(tmp_path) as first, follow(tmp_path) as second:
         election = client.election("/shop/shop.follow")
         until(lambda: len(election.candidates()) == 2 and leader(client), "both campaign, and one leads")
+
         leading, waiting = (first, second) if leader(client) == first.pid else (second, first)
         assert leader(client) == leading.pid
+
         leading.kill()
         until(lambda: leader(client) == waiting.pid, "the other one leads")
 
@@ -103,6 +105,7 @@ def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, s
     write_project(tmp_path, endpoint)
     with follow(tmp_path) as command:
         until(lambda: leader(client) == command.pid, "it leads")
+
         server.crash()
         client.delete("/shop/leader")
         until(lambda: leader(client) == command.pid, "it leads")
@@ -115,8 +118,10 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         assert ask(port, "/reports/7")[0] == 200
         until(lambda: leader(client), "the command leads")
         assert len(client.lease.list()) == 2
+
         for process in (command, master):
             process.signal(signal.SIGTERM)
+
         assert command.wait_for_exit() == 128 + signal.SIGTERM, command.text + master.text
         assert master.wait_for_exit() == 0, command.text + master.text
         assert client.lease.list() == ()

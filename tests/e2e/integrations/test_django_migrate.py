@@ -65,6 +65,7 @@ def replica(endpoint: str, database: str, tmp_path: Path) -> partial[Subprocess]
         path = tmp_path / "shop" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
+
     environment = {"COORD_ENDPOINTS": endpoint, "PYTHONPATH": f"{ROOT}:{tmp_path}"}
     return partial(Subprocess, sys.executable, "-c", PROGRAM, database, environment=environment, pipe_stdin=True)
 
@@ -97,9 +98,11 @@ def test_clean_shutdown(replica: partial[Subprocess], client: coord.Client) -> N
 def test_a_suspended_process_does_not_begin_the_next_migration(replica: partial[Subprocess], lock: coord.Lock) -> None:
     with replica(FUNCTION.format(2)) as process:
         process.wait_for("migrating")
+
         process.signal(signal.SIGSTOP)
         until(lambda: not lock.contenders(), "its lease ends")
         process.signal(signal.SIGCONT)
+
         process.send_line("go on")
         assert process.wait_for_exit() == 1
         assert "LockLost" in process.text

@@ -26,6 +26,7 @@ def test_a_drained_service_is_removed_everywhere() -> None:
         store = Store(client, lambda: None)
         assert rendered() == len(targets(client.instances())) == 1
         assert orders._newest() is not None
+
         client.drains("orders").add(reason="migration")
         assert not targets(client.instances())
         until(lambda: not rendered(), "render has removed the instance")

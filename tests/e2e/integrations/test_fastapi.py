@@ -84,12 +84,15 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
         status, answer = ask(port, "/reports/monday")
         assert status == 200
         assert "info" in answer
+
         with client.lock("reports/monday"):
             assert ask(port, "/reports/monday")[0] == 409
             assert ask(port, "/reports/tuesday")[0] == 200
+
         client.config("/orders/").update({"level": "debug"})
         changed = answer.replace("info", "debug")
         until(lambda: ask(port, "/reports/monday")[1] == changed, "the same worker uses the new setting")
+
         until(lambda: len(runners(uvicorn)) >= 3, "the job runs")
         end(uvicorn)
         assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
@@ -101,9 +104,11 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
         first = registered_worker(client)
         os.kill(first, signal.SIGKILL)
         until(lambda: registered_worker(client) != first, "another worker has registered the address")
+
         second = until(lambda: next((each for each in runners(uvicorn)[::-1] if each != first), 0), "another runs it")
         os.kill(second, signal.SIGKILL)
         until(lambda: runners(uvicorn)[-1] not in (first, second), "a third one runs it")
+
         end(uvicorn)
         assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
 
@@ -112,6 +117,7 @@ def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, s
     """After the coord server is killed and restarted, locks and jobs work and the address is registered."""
     with serving(tmp_path, client, endpoint, number=1) as uvicorn:
         port = port_of(client)
+
         server.crash()
         runs = len(runners(uvicorn))
         until(lambda: len(runners(uvicorn)) > runs, "the job runs")
@@ -124,13 +130,16 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
     with serving(tmp_path, client, endpoint, number=1, drain=600) as uvicorn:
         port = port_of(client)
         until(lambda: ready(port) == (200, True), "it is ready")
+
         uvicorn.signal(signal.SIGTERM)
         until(lambda: not client.instances("orders"), "it is deregistered")
         assert ready(port) == (503, False)
+
         end(uvicorn)  # a second SIGTERM stops the wait for clients
         assert client.lease.list() == ()
 
 
 def ready(port: int) -> tuple[int, bool]:
+    """Return the status of /ready, and whether its body says that the application is ready."""
     status, text = ask(port, "/ready")
     return status, json.loads(text)["ready"]

@@ -59,6 +59,7 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
                 assert ask(port, "/reports/tuesday")[0] == 200
             assert ask(port, "/reports/monday")[0] == 200
             wait_until_ready(port)
+
         with coord.connect(endpoint, namespace="/shop/") as own:
             expected = sorted(f"127.0.0.1:{port}" for port in (usual, preloaded))
             until(lambda: sorted(each.address for each in own.instances("shop")) == expected, "both are registered")
@@ -81,10 +82,13 @@ def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: s
             return len(seen)
 
         assert workers_seen() == 1
+
         master.signal(signal.SIGHUP)
         until(lambda: workers_seen() == 2, "the worker after the reload has registered")
+
         assert ask(port, "/reports/monday")[0] == 200
         until(lambda: workers_seen() == 3, "the worker after the last request has registered")
+
         master.signal(signal.SIGTERM)
         assert master.wait_for_exit() == 0, master.text
         assert own.instances("shop") == ()
@@ -96,6 +100,7 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
     with gunicorn(tmp_path, "shop:app", "--preload") as (_, port), closing(send(port, "/reports/monday?wait")):
         holder = until(client.lock(LOCK).holder, "the request holds the lock")
         assert ask(port, "/reports/monday")[0] == 409
+
         os.kill(holder.owner.pid, signal.SIGKILL)
         until(lambda: ask(port, "/reports/monday")[0] == 200, "the lock is free")
 
@@ -110,10 +115,12 @@ def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) 
 
         wait_until_ready(port)
         assert statuses() == (200, 200)
+
         server.kill()
         until(lambda: statuses() == (503, 200), "no lock, but still ready")
         until(lambda: '"connected"' not in ask(port, "/ready")[1], "the body shows the outage")
         assert statuses() == (503, 200)
+
         server.start()
         until(lambda: statuses() == (200, 200), "the lock is acquired")
 
@@ -124,6 +131,7 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
     with gunicorn(tmp_path, "shop:app", "--preload") as (master, port):
         assert ask(port, "/reports/monday")[0] == 200
         assert client.lease.list()
+
         master.signal(signal.SIGTERM)
         assert master.wait_for_exit() == 0, master.text
         assert client.lease.list() == ()

@@ -95,9 +95,11 @@ def test_asyncio(shop: Shop) -> None:
 def test_health_and_fencing(shop: Shop) -> None:
     with coord.use_as_default(shop.client), channel("orders") as orders, shop.client.lock("stock") as held:
         check = orders.unary_unary("/grpc.health.v1.Health/Check")
-        assert check(b"") == b"\x08\x01"
+        assert check(b"") == b"\x08\x01"  # a HealthCheckResponse with the status SERVING
+
         fence = orders.unary_unary("/shop.Orders/Fence", response_deserializer=Int64Value.FromString)
         assert fence(b"", metadata=fence_metadata(held)).value == held.fence
+
         intercept: Any = grpc.intercept_channel  # its stubs accept only gRPC's own class
         fenced = intercept(orders, FenceInterceptor(held))
         fence = fenced.unary_unary("/shop.Orders/Fence", response_deserializer=Int64Value.FromString)

@@ -48,11 +48,13 @@ def test_works(notebook: Notebook, client: coord.Client) -> None:
     notebook.run("with coord.lock('stock') as held: held.put('apples', '12')")
     notebook.run("async with coord.aio.lock('stock') as held: await held.put('pears', '5')")
     assert [item.text for item in stored(client)] == ["12", "5"]
+
     with client.lock("stock"):
         waiting = notebook.cells.execute("with coord.lock('stock'): pass")
         until(lambda: client.range("stock/", prefix=True, count_only=True).count == 2, "the cell waits for the lock")
         notebook.kernel.interrupt_kernel()
         assert notebook.reply(waiting)["ename"] == "KeyboardInterrupt"
+
     notebook.run("with coord.lock('stock', timeout=5): pass")
 
 
@@ -60,6 +62,7 @@ def test_holder_killed(notebook: Notebook, client: coord.Client) -> None:
     """A lock held by a cell is released when its kernel is killed."""
     notebook.run("held = coord.lock('stock', ttl=2).acquire()")
     assert client.lock("stock").acquire(blocking=False) is False
+
     notebook.kernel.shutdown_kernel(now=True)
     with client.lock("stock", timeout=30):
         pass
@@ -68,8 +71,10 @@ def test_holder_killed(notebook: Notebook, client: coord.Client) -> None:
 def test_server_restarted(notebook: Notebook, server: ServerProcess) -> None:
     """A lock that one cell has acquired survives a restart of the server, and the next cell writes with it."""
     notebook.run("held = coord.lock('stock').acquire()")
+
     server.kill()
     server.start()
+
     notebook.run("held.put('apples', '12', timeout=20)")
 
 
@@ -77,5 +82,6 @@ def test_clean_shutdown(notebook: Notebook, client: coord.Client) -> None:
     """Shutting down the kernel releases the locks that its cells hold."""
     notebook.run("held = coord.lock('stock', ttl=600).acquire()")
     notebook.run("other = await coord.aio.lock('apples', ttl=600).acquire()")
+
     notebook.kernel.shutdown_kernel()
     assert client.lease.list() == ()

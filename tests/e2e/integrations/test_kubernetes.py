@@ -55,16 +55,20 @@ class Api(BaseHTTPRequestHandler):
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         folder, _, pod = self.path.rpartition("/")
         known = folder == PODS and pod in self.labels
+
         if known and self.headers["Content-Type"] == "application/merge-patch+json":
             for name, value in patch["metadata"]["labels"].items():
                 self.labels[pod].pop(name, None)
                 if value is not None:
                     self.labels[pod][name] = value
+
         self.answer(known, {"kind": "Pod", "metadata": {"name": pod, "labels": self.labels.get(pod)}})
 
     def answer(self, known: bool, content: object) -> None:
-        allowed = self.headers["Authorization"] == "Bearer secret"
-        self.send_response(200 if known and allowed else 404 if allowed else 401)
+        if self.headers["Authorization"] != "Bearer secret":
+            self.send_response(401)
+        else:
+            self.send_response(200 if known else 404)
         self.end_headers()
         self.wfile.write(json.dumps(content).encode())
 
@@ -80,11 +84,13 @@ class Cluster:
         self.service_account = directory
         for name, content in {"ca.crt": authority.ca.read_text(), "namespace": "shop", "token": "secret"}.items():
             (directory / name).write_text(content)
+
         self.labels: dict[str, dict[str, str]] = {"orders-a": {"app": "orders"}, "orders-b": {"app": "orders"}}
         self.api = ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (Api,), {"labels": self.labels}))
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         context.load_cert_chain(*authority.issue("api"))
         self.api.socket = context.wrap_socket(self.api.socket, server_side=True)
+
         self.environment = {
             "COORD_ENDPOINTS": endpoint,
             "KUBERNETES_SERVICE_HOST": "127.0.0.1",
@@ -98,7 +104,11 @@ class Cluster:
     def wait_for_leader(self, *pods: str) -> None:
         """Wait until exactly these pods have the label."""
         label = {"coord.example/leader": "true"}
-        until(lambda: [pod for pod in self.labels if label.items() <= self.labels[pod].items()] == [*pods], str(pods))
+
+        def labeled() -> list[str]:
+            return [pod for pod in self.labels if label.items() <= self.labels[pod].items()]
+
+        until(lambda: labeled() == [*pods], str(pods))
         assert all(labels["app"] == "orders" for labels in self.labels.values())
 
 
@@ -116,6 +126,7 @@ def test_works(cluster: Cluster, client: coord.Client) -> None:
         cluster.wait_for_leader("orders-a")
         with cluster.start("orders-b"):
             until(lambda: len(client.election("orders").candidates()) == 2, "both are candidates")
+
             leader = client.election("orders").leader()
             assert leader is not None
             client.lease.revoke(leader.lease)
@@ -135,8 +146,10 @@ def test_server_restarted(cluster: Cluster, server: ServerProcess) -> None:
     """The label is removed while no server can confirm the leader, and comes back afterwards."""
     with cluster.start("orders-a"):
         cluster.wait_for_leader("orders-a")
+
         server.kill()
         cluster.wait_for_leader()
+
         server.start()
         cluster.wait_for_leader("orders-a")
 
@@ -145,7 +158,9 @@ def test_clean_shutdown(cluster: Cluster, client: coord.Client) -> None:
     """After SIGTERM neither the label nor the candidate is left."""
     with cluster.start("orders-a") as leader:
         cluster.wait_for_leader("orders-a")
+
         leader.signal(signal.SIGTERM)
         assert leader.wait_for_exit() == 128 + signal.SIGTERM, leader.text
+
     assert cluster.labels["orders-a"] == {"app": "orders"}
     assert client.lease.list() == ()

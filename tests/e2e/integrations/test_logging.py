@@ -50,8 +50,10 @@ def test_server_restarted(server: ServerProcess) -> None:
     """A lock lost during a server outage is no longer logged, but the next one is."""
     with start(server) as program:
         until(lambda: logged_tokens(program), "the lock is logged")
+
         server.kill()
         program.wait_for("lost: {}")
+
         before = logged_tokens(program)
         server.start()
         until(lambda: logged_tokens(program) - before, "the next lock")

@@ -55,9 +55,11 @@ def test_server_restarted(server: ServerProcess) -> None:
     """Failed calls and attempts are recorded while the server is down, and successful calls once it is back."""
     with start(server) as program:
         program.wait_for("Put: child ok")
+
         server.kill()
         until(lambda: re.search(r"request: child ok [1-9]\d* retries", program.text), "an attempt that failed")
         until(lambda: re.search(r"Put: child [A-Z]", program.text), "a call that failed")
+
         before = program.text.count("Put: child ok")
         server.start()
         until(lambda: program.text.count("Put: child ok") > before + 5, "calls that succeed")
@@ -67,6 +69,7 @@ def test_clean_shutdown(server: ServerProcess) -> None:
     """After SIGTERM the process exits, and even its last call, the lease revocation, is exported."""
     with start(server) as program:
         program.wait_for("Put: child ok")
+
         program.signal(signal.SIGTERM)
         assert program.wait_for_exit() == 143
         assert program.printed_at("first: root")

@@ -111,6 +111,7 @@ def nodes(client: coord.Client, endpoint: str, tmp_path: Path) -> Iterator[tuple
         client.auth.add_user(user, "secret")
         client.auth.grant_role(user, role)
     client.auth.enable()
+
     with Node("a", endpoint, tmp_path) as a, Node("b", endpoint, tmp_path) as b:
         until(lambda: a.is_primary() or b.is_primary(), "there is a primary", 60)
         primary, standby = (a, b) if a.is_primary() else (b, a)
@@ -122,9 +123,11 @@ def nodes(client: coord.Client, endpoint: str, tmp_path: Path) -> Iterator[tuple
 def test_works(nodes: tuple[Node, Node]) -> None:
     """`patronictl switchover` swaps the primary and the standby without data loss."""
     primary, standby = nodes
+
     patronictl = str(Path(sys.executable).with_name("patronictl"))
     with Subprocess(patronictl, "-c", str(primary.settings), "switchover", "--force") as switchover:
         assert switchover.wait_for_exit() == 0, switchover.text
+
     until(standby.is_primary, "the standby is the primary")
     standby.query("INSERT INTO orders VALUES (2)")
     until(lambda: primary.orders() == [1, 2], "the former primary follows")
@@ -134,9 +137,11 @@ def test_works(nodes: tuple[Node, Node]) -> None:
 def test_holder_killed(nodes: tuple[Node, Node]) -> None:
     """The standby is promoted and has the data. The killed primary comes back as a standby."""
     primary, standby = nodes
+
     primary.kill()
     until(standby.is_primary, "the standby is promoted", 2 * TTL)
     assert standby.orders() == [1]
+
     standby.query("INSERT INTO orders VALUES (2)")
     primary.start()
     until(lambda: primary.orders() == [1, 2], "the killed one follows", 60)
@@ -146,8 +151,10 @@ def test_holder_killed(nodes: tuple[Node, Node]) -> None:
 def test_server_restarted(server: ServerProcess, nodes: tuple[Node, Node]) -> None:
     """Without coord's server the primary becomes read-only. After the restart it accepts writes again."""
     primary, standby = nodes
+
     server.kill()
     until(primary.is_standby, "it is read-only")
+
     server.start(wait=False)
     until(primary.is_primary, "it is the primary again")
     primary.query("INSERT INTO orders VALUES (2)")
@@ -158,7 +165,9 @@ def test_server_restarted(server: ServerProcess, nodes: tuple[Node, Node]) -> No
 def test_clean_shutdown(nodes: tuple[Node, Node]) -> None:
     """The primary resigns, so the standby is promoted before the lease would have expired."""
     primary, standby = nodes
+
     primary.patroni.signal(signal.SIGTERM)
     assert primary.patroni.wait_for_exit() == 0
+
     until(standby.is_primary, "the standby is promoted", TTL / 2)
     assert standby.orders() == [1]

@@ -100,10 +100,12 @@ def prometheus(home: Path, discovery: str) -> Iterator[Prometheus]:
         if os.environ.get("CI") == "true":
             pytest.fail(missing)
         pytest.skip(missing)
+
     (home / "prometheus.yml").write_text(CONFIGURATION.replace("DISCOVERY", discovery))
     port = Port()
     address = f"127.0.0.1:{port.number}"
     options = ("--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}")
+
     try:
         with Subprocess(program, *options) as server:
             server.wait_for("Server is ready to receive web requests")
@@ -126,6 +128,7 @@ def test_works(server: ServerProcess, home: Path) -> None:
         with prometheus(home, discovery) as monitor:
             expected = {("http", shop): "up", ("file", shop): "up"}
             until(lambda: monitor.targets() == expected, "both targets")
+
             held = until(lambda: monitor.query("coord_locks_held==1"), "the metrics")
             assert {(each["instance"], each["service"], each["kind"]) for each in held} == {(shop, "shop", "lock")}
 
@@ -134,6 +137,7 @@ def test_holder_killed(server: ServerProcess) -> None:
     """A killed instance is removed from the targets when its lease expires."""
     with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (process, shop):
         assert found(discovery) == [shop]
+
         process.kill()
         until(lambda: not found(discovery), "the instance is gone")
         until(lambda: json.loads(Path("targets.json").read_text()) == [], "also in the file")
@@ -144,11 +148,13 @@ def test_server_restarted(server: ServerProcess, client: coord.Client, home: Pat
     with serving(SHOP, server) as (_, shop), serving(DISCOVERY, server) as (_, discovery):
         with prometheus(home, discovery) as monitor:
             until(lambda: len(monitor.targets()) == 2, "both targets")
+
             server.kill()
             with pytest.raises(urllib.error.HTTPError, match="503"):
                 found(discovery)
             until(lambda: "prometheus_sd_http_failures_total 0" not in get(f"{monitor.url}/metrics"), "a failure")
             assert monitor.targets().keys() == {("http", shop), ("file", shop)}
+
         server.start()
         with client.register("shop", "127.0.0.1:1"):
             until(lambda: sorted(found(discovery)) == ["127.0.0.1:1", shop], "both instances")
@@ -158,6 +164,7 @@ def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:
     """After SIGTERM an instance is no longer a target, and its registration and lock are gone."""
     with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (process, shop):
         assert found(discovery) == [shop]
+
         process.signal(signal.SIGTERM)
         assert process.wait_for_exit() == 143
         assert found(discovery) == []

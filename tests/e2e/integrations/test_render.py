@@ -120,7 +120,10 @@ class Proxy:
     def __init__(self, name: str, endpoint: str, folder: Path, changes: dict[str, str] | None = None) -> None:
         if shutil.which(name.lower(), path=FOLDERS) is None:
             problem = f"no {name} here: apt-get install nginx-light haproxy"
-            pytest.fail(problem) if os.environ.get("CI") == "true" else pytest.skip(problem)
+            if os.environ.get("CI") == "true":
+                pytest.fail(problem)
+            pytest.skip(problem)
+
         kind = KINDS[name]
         self.name = name
         self._folder = folder
@@ -129,24 +132,30 @@ class Proxy:
             port = Port()
             stack.callback(port.close)
             self.port = port.number
+
             (folder / f"{name}.j2").write_text(self._template(kind.changes | (changes or {})), encoding="utf-8")
             check = f"{kind.check} && sha256sum < {{}} >> {name}.checked"
             render = (sys.executable, "-m", "coord.cli.main", "--endpoints", endpoint, "render")
             words = (*render, f"{name}.j2", f"{name}.conf", "--check", check)
+
             with in_folder(folder, *words, "--once") as once:  # a proxy does not start without a configuration
                 assert once.wait_for_exit() == 0, once.text
+
             self._process = stack.enter_context(in_folder(folder, *kind.start.split()))
             stack.callback(self._stop)
             until(self._listens, f"{name} listens")
+
             reload = f"sha256sum < {name}.conf >> {name}.reloaded; kill -{kind.reload} {self._process.pid}"
             self.render = stack.enter_context(in_folder(folder, *words, "--reload", reload, "--pause", "0.2"))
             self._stack = stack.pop_all()
 
     def _template(self, changes: dict[str, str]) -> str:
+        """Return the documented template of this proxy, with the changes applied."""
         page = (ROOT / "docs" / "integrations" / "render.md").read_text(encoding="utf-8")
         found = re.search(rf"^## {self.name}\n.*?^```jinja\n(.*?)^```", page, re.S | re.M)
         assert found
         text = found[1]
+
         for old, new in changes.items():
             assert old in text, f"the template of {self.name} has no {old!r}"
             text = text.replace(old, new)
@@ -212,12 +221,14 @@ class Visitor:
 
 
 def all_reach(visitors: list[Visitor], instance: Instance) -> bool:
+    """Return whether every visitor has had a response from the instance."""
     return all(instance.port in each.answers for each in visitors)
 
 
 def stop(instance: Instance, visitors: list[Visitor]) -> None:
     """Send SIGTERM. The instance closes its port once no visitor reaches it."""
     instance.signal(signal.SIGTERM)
+
     seen = [len(each.answers) for each in visitors]
     until(
         lambda: all(
@@ -226,6 +237,7 @@ def stop(instance: Instance, visitors: list[Visitor]) -> None:
         ),
         "no proxy sends requests to the instance",
     )
+
     instance.send_line("close")
     assert instance.wait_for_exit() == 0, instance.text
 
@@ -237,12 +249,15 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
         ports = {each.port for each in instances}
         proxies = [stack.enter_context(Proxy(name, endpoint, tmp_path)) for name in KINDS]
         visitors = [stack.enter_context(Visitor(proxy)) for proxy in proxies for _ in range(2)]
+
+        # Replace both instances, one at a time.
         for _ in range(2):
             new = servers.enter_context(Instance(endpoint))
             ports.add(new.port)
             until(partial(all_reach, visitors, new), "it gets requests")
             stop(instances.pop(0), visitors)
             instances.append(new)
+
     for visitor in visitors:
         assert set(visitor.answers) <= ports
     for proxy in proxies:
@@ -257,6 +272,7 @@ def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
         assert killed.port != other.port
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
             assert proxy.lists(killed)
+
             killed.kill()
             until(lambda: not proxy.lists(killed), "it is removed")
             assert proxy.lists(other)
@@ -270,6 +286,7 @@ def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) 
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
             server.kill()
             assert {Visitor(proxy).ask() for _ in range(4)} == {first.port, second.port}
+
             server.start()
             with Instance(endpoint) as new:
                 until(lambda: new.port and proxy.lists(new), "the new instance is added")
@@ -315,11 +332,15 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
 
     write(tmp_path, {"orders.py": APPLICATION, "gunicorn.conf.py": REGISTRATION.format(endpoint=endpoint)})
     set_config(level="a")
+
+    # The level that the application echoes is the key "level", followed by the number of keys.
     header = "proxy_set_header X-Level {{ config('/proxy/').level | default('lost') }}{{ config('/proxy/') | length }};"
+
     with ExitStack() as stack:
         (kept, port), (stopped, other_port) = (stack.enter_context(gunicorn(tmp_path, "orders")) for _ in range(2))
         address = f"127.0.0.1:{port}"
         until(lambda: len(workers()) == 2, "both services are healthy")
+
         proxy = stack.enter_context(Proxy("nginx", endpoint, tmp_path, {"proxy_pass": f"{header} proxy_pass"}))
         visitor = stack.enter_context(Visitor(proxy))
         until(lambda: len({each[0] for each in recent()}) == 2, "both services get requests")
@@ -350,6 +371,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         until(lambda: address in workers(), "the service has registered again")
         set_config(other="x")
         until(lambda: recent()[0][2:] == ["b2"], "changes arrive after the data loss")
+
     expected = re.compile(rf"({port}|{other_port}) \d+ (a1|b1|b2)")
     assert [each for each in visitor.answers if not expected.fullmatch(each)] == []
     print(f"{len(visitor.answers)} requests, none failed")
@@ -359,6 +381,7 @@ def test_clean_shutdown(endpoint: str, tmp_path: Path) -> None:
     """After SIGTERM, `coord render` exits with code 0. The proxy keeps working, and no temporary file is left."""
     with Proxy("HAProxy", endpoint, tmp_path) as proxy, Instance(endpoint) as instance:
         until(lambda: instance.port and proxy.lists(instance), "it is added")
+
         proxy.render.signal(signal.SIGTERM)
         assert proxy.render.wait_for_exit() == 0, proxy.render.text
         until(lambda: Visitor(proxy).ask() == instance.port, "it answers")

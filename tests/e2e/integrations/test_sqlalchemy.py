@@ -73,6 +73,7 @@ def test_works(engine: Engine, client: coord.Client) -> None:
     old = client.lock("stock").acquire()
     write(engine, old, "first")
     write(engine, old, "first again")
+
     client.lease.revoke(old.lease)
     with client.lock("stock") as new:
         write(engine, new, "second")
@@ -89,10 +90,12 @@ def test_holder_killed(engine: Engine, endpoint: str, url: str) -> None:
     with start("first") as first:
         first.wait_for("locked")
         first.signal(signal.SIGSTOP)
+
         with start("second") as second:
             second.wait_for("locked")
             second.send_line("write")
             second.wait_for("written")
+
             first.signal(signal.SIGCONT)
             first.send_line("write")
             first.wait_for("refused: the database refused")
@@ -103,6 +106,7 @@ def test_server_restarted(engine: Engine, client: coord.Client, server: ServerPr
     """After the coord server is killed and restarted, the next owner's token is still larger."""
     with client.lock("stock") as held:
         write(engine, held, "before")
+
     server.crash()
     with client.lock("stock") as held:
         write(engine, held, "after")
@@ -114,6 +118,7 @@ def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coor
     old = client.lock("stock").acquire()
     with engine.begin() as connection:
         fence(connection, old)
+
         client.lease.revoke(old.lease)
         with client.lock("stock") as new, engine.connect() as other:
             other.execute(text("SET lock_timeout = '100ms'"))

@@ -74,6 +74,7 @@ class Writer:
             for count in itertools.count():
                 if stop.wait(0.15):
                     return
+
                 value = f"{self._number}-{count}".encode()
                 changes: dict[bytes, bytes | None] = dict.fromkeys(keys[: 3 if count % 3 else 2], value)
                 asked: list[ops.Op] = [ops.put(key, value) for key in changes]
@@ -146,8 +147,10 @@ class Watcher:
                     continue
                 if response.canceled or stop.is_set():
                     return
+
                 told.answers.append(_answer(response))
                 self._next = max([self._next, *(change.revision + 1 for change in told.answers[-1].changes)])
+
                 if self._random.randrange(8) == 0:
                     asking.ask_progress()
                 if count > retrier:

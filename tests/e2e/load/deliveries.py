@@ -80,6 +80,7 @@ def _order(told: Told) -> Iterator[str]:
         if revisions and answer.revision < revisions[-1]:
             yield f"an answer of revision {answer.revision} brought {revisions[-1]}"
         last = max([last, *revisions])
+
     times = Counter((change.key, change.revision) for change in told.changes)
     for (key, revision), count in times.items():
         if count > 1:
@@ -91,13 +92,16 @@ def _wholeness(told: Told, history: Sequence[Change]) -> Iterator[str]:
     changes = told.changes
     last = max((change.revision for change in changes), default=told.start - 1)
     expected = [change for change in history if told.start <= change.revision <= last]
+
     torn = {change.revision for change in expected} & {change.revision for change in changes}
     missing = Counter(expected) - Counter(changes)
     for change in missing:
         kind = "not atomic: a part is missing" if change.revision in torn else "not reliable: missing"
         yield f"{kind}: {change}, told up to {last}"
+
     for change in Counter(changes) - Counter(expected):
         yield f"never happened so: {change}"
+
     if not missing and sorted(changes, key=lambda each: each.revision) == changes != expected:
         yield "not ordered: the changes of a revision came in another order"
 

@@ -53,8 +53,10 @@ class Fleet:
         """Start all members."""
         for slot in self.members:
             slot.proxy.start()
+
         for slot in self.members:
             slot.begin(",".join(f"{each.name}={each.url}" for each in self.members))
+
         for slot in self.members:
             slot.server.wait_ready()
 

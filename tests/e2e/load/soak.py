@@ -45,11 +45,13 @@ class Soak:
         self.megabytes: list[float] = []  # of the first member, sampled every second
         self.kills = self.compactions = 0
         self.fences: list[int] = []
+
         self._members = members
         self._random = random.Random(seed)
         self._kill_seconds = kill_seconds
         self._at = at = ",".join(member.endpoint for member in members)
         self._inside = threading.Lock()
+
         self._watchers = [Watcher(f"m{number}", member.target, seed + number) for number, member in enumerate(members)]
         self._recorders = [Recorder(at, "register", number, pause=0.3) for number in range(3)]
         self._writer = Writer(at, 0)
@@ -60,9 +62,11 @@ class Soak:
     def _kill(self, stop: threading.Event) -> None:
         while not stop.wait(self._random.uniform(0.5, 1) * self._kill_seconds):
             victim = self._random.choice(self._members[1:])
+
             if self.kills % 2 == 0:
                 with Client(self._at) as client, contextlib.suppress(CoordError):
                     client.maintenance.move_leader(client.status(victim.endpoint).header.member_id)
+
             victim.kill()
             self.kills += 1
             stop.wait(self._random.choice((0.1, 0.75)) * self._kill_seconds)  # it may then need a snapshot
@@ -102,10 +106,12 @@ class Soak:
             with contextlib.ExitStack() as users:
                 for user in (self._writer, self._leaver, *self._holders, *self._recorders, *self._workers):
                     users.callback(user.stop)  # type: ignore[attr-defined]  # they have no common base class
+
             with Client(self._at) as client:
                 until(lambda: not client.range(PREFIX + b"left/", prefix=True).items, "leases to end", 30)
                 last = retry_until_accepted(lambda: client.put(PREFIX + b"end", b"x")).revision
             until(lambda: all(watcher.position >= last for watcher in self._watchers), "watchers at the end", 30)
+
         yield from self.problems
         yield from self._check_histories()
         yield from self._check_memory()
@@ -115,17 +121,22 @@ class Soak:
         changes = {(change.revision, change.key): change for told in streams for change in told.changes}
         history = sorted(changes.values(), key=lambda change: change.revision)
         revisions = [change.revision for change in history]
+
         for told in streams:
             end = max((answer.revision for answer in told.answers), default=0)
             yield from faults(told, history[bisect_left(revisions, told.start) : bisect_left(revisions, end + 1)])
+
         yield from lost(self._writer.written, history)
         yield from out_of_turn(self._leaver.pairs, history)
         yield from (f"the lease of {holder.key!r} was lost" for holder in self._holders if holder.refused)
+
         if any(earlier >= later for earlier, later in itertools.pairwise(self.fences)):
             yield "the fences of the lock do not rise"
+
         calls = [call for recorder in self._recorders for call in recorder.stop()]
         if not is_linearizable(calls):
             yield "the history of the register is not linearizable"
+
         renewals = sum(holder.renewals for holder in self._holders)
         print(f"{self.kills} kills, {self.compactions} compactions, {len(self.fences)} locks, {renewals} renewals")
         print(f"{len(calls)} calls of the register, {len(history)} events on {len(streams)} watch streams")

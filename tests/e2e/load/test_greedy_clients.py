@@ -33,11 +33,13 @@ def headers(method: Method) -> list[tuple[str, str]]:
 
 
 def message(request: Any) -> bytes:
+    """Serialize a request with gRPC's five-byte prefix."""
     raw: bytes = request.SerializeToString()
     return len(raw).to_bytes(5) + raw
 
 
 def watch(**fields: Any) -> bytes:
+    """Return the gRPC message that creates a watch."""
     return message(rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(**fields)))
 
 
@@ -57,9 +59,8 @@ class Flood(NamedTuple):
         with connection.makefile("wb", buffering=1 << 20) as out:
             out.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0))
             for stream in range(1, 2 * self.calls, 2):
-                out.write(
-                    frames.frame(frames.HEADERS, frames.END_HEADERS, stream, encoder.encode(headers(self.method)))
-                )
+                block = encoder.encode(headers(self.method))
+                out.write(frames.frame(frames.HEADERS, frames.END_HEADERS, stream, block))
                 for at in range(0, len(self.body), size):
                     out.write(frames.frame(frames.DATA, 0, stream, self.body[at : at + size]))
                 if self.complete:
@@ -99,12 +100,14 @@ def peak_megabytes(server: ServerProcess) -> int:
 def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
     with filled_server(FLOODS[name].members) as (server, client, greedy):
         before = peak_megabytes(server)
+
         FLOODS[name].send(greedy)
         for _ in range(40):  # the flood gets as much of the server's time as these reads
             assert raw_call(client, methods.KV_RANGE, EVERYTHING).count == KEYS
         with client.watch("other") as other:
             client.put("other")
             assert other.next(timeout=60).events
+
         grown = peak_megabytes(server) - before
         print(f"{name}: {grown} MB")
         assert grown < 400
@@ -112,18 +115,25 @@ def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
 
 def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> None:
     http = H2Connection()
+
+    # Ten large reads on one connection, of which all but the last are given up.
     streams = range(1, 20, 2)
     http.initiate_connection()
     for stream in streams:
         http.send_headers(stream, headers(methods.KV_RANGE))
         http.send_data(stream, message(EVERYTHING), end_stream=True)
+
     with filled_server() as (_, client, greedy):
         greedy.sendall(http.data_to_send())
+
+        # Let the server work on them.
         for _ in range(5):
             raw_call(client, methods.KV_RANGE, EVERYTHING)
+
         for stream in streams[:-1]:
             http.reset_stream(stream)
         http.increment_flow_control_window(1 << 20)
         greedy.sendall(http.data_to_send())
+
         received = iter(lambda: greedy.recv(1 << 16), b"")
         assert any(isinstance(event, DataReceived) for data in received for event in http.receive_data(data))

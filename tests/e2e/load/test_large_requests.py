@@ -39,11 +39,13 @@ class Cluster:
         return self.leader.range(*ALL, count_only=True, serializable=True).count
 
     def fill(self, lease: int = 0, keys: int = 0) -> None:
+        """Create the keys that are missing, up to `keys` or else the configured number."""
         numbers = range(self.count(), keys or self.keys)
         for at in range(0, len(numbers), 500):
             self.leader.txn(success=[op_put(b"k/%07d" % n, b"v" * 20, lease=lease) for n in numbers[at : at + 500]])
 
     def together(self, method: methods.Method, requests: list[Any]) -> None:
+        """Send all requests to the leader concurrently, and wait for the responses."""
         call = self.leader.channel.unary_unary(method.path)
         for future in [call.future(request.SerializeToString(), timeout=PATIENCE) for request in requests]:
             future.result()
@@ -77,6 +79,7 @@ class Cluster:
                 done.set()
             print(f"slowest put and get: {max(other.result() for other in others):.2f} s")
             assert self.leader.time_to_live(guard.lease).TTL >= 0
+
         assert self.leader.status().raftTerm == term + elections
 
 
@@ -93,6 +96,8 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 @pytest.mark.parametrize("end", ["revoke", "expiry"])
 def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
     lease = cluster.leader.grant(3).ID
+
+    # Attach all keys to the lease, and keep it alive meanwhile.
     with ThreadPoolExecutor(1) as thread, closing(cluster.leader.stream(methods.LEASE_KEEP_ALIVE)) as renewals:
         filling = thread.submit(cluster.fill, lease)
         while not filling.done():
@@ -100,6 +105,8 @@ def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
             assert renewals.receive().TTL
             time.sleep(0.2)
         filling.result()
+
+    # The keys must vanish all at once.
     with cluster.undisturbed():
         if end == "revoke":
             cluster.leader.revoke(lease)
@@ -112,6 +119,7 @@ def test_reads_and_compares(cluster: Cluster) -> None:
     cluster.fill()
     oldest = pb.RangeRequest(key=b"k/", range_end=b"k/0001000", limit=1, sort_target="CREATE", sort_order="ASCEND")
     exist = compare(ALL[0], "mod_revision", ">", 0, ALL[1])
+
     with cluster.undisturbed():
         assert cluster.leader.call(methods.KV_TXN, pb.TxnRequest(compare=[exist] * 10), timeout=PATIENCE).succeeded
         cluster.together(methods.KV_RANGE, [oldest] * 1500)
@@ -130,6 +138,7 @@ def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
     cluster.fill()
     with closing(cluster.leader.watch()) as watch:
         watch.create(*ALL if watched else (b"nothing",))
+
         with cluster.undisturbed():
             assert DELETES[kind](cluster.leader) == cluster.keys
             cluster.leader.compact(cluster.leader.put(b"other").header.revision)
@@ -139,6 +148,7 @@ def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
 def test_a_recursive_read_and_delete_in_v2(cluster: Cluster) -> None:
     for number in range(cluster.keys // 150):
         assert v2_client.keys(cluster.leader.server, "PUT", f"/top/{number}" + "/d" * 98).status == 201
+
     with cluster.undisturbed():
         assert v2_client.keys(cluster.leader.server, "GET", "/top", recursive="true").status == 200
         assert v2_client.keys(cluster.leader.server, "DELETE", "/top", recursive="true").status == 200
@@ -148,6 +158,7 @@ def test_a_transaction_with_many_watchers(cluster: Cluster) -> None:
     with closing(cluster.leader.watch()) as watch:
         for _ in range(watchers := cluster.keys // 60):
             watch.create(*ALL)
+
         with cluster.undisturbed():
             cluster.fill(keys=128)
             assert all(len(watch.receive(PATIENCE).events) == 128 for _ in range(watchers))
@@ -156,8 +167,11 @@ def test_a_transaction_with_many_watchers(cluster: Cluster) -> None:
 def test_a_new_leader_with_many_leases(cluster: Cluster) -> None:
     for _ in range(cluster.keys // 1500):
         cluster.together(methods.LEASE_GRANT, [pb.LeaseGrantRequest(TTL=3600)] * 1000)
+
     with cluster.undisturbed(elections=1):
         cluster.leader.call(
             methods.MOVE_LEADER, pb.MoveLeaderRequest(targetID=cluster.follower.status().header.member_id)
         )
+
+    # The other tests of this module share the cluster.
     cluster.leader, cluster.follower = cluster.follower, cluster.leader

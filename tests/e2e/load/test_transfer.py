@@ -26,31 +26,38 @@ def behind() -> Iterator[tuple[Fleet, Slot]]:
         leader = fleet.leader()
         late = next(slot for slot in fleet.members if slot is not leader)
         late.server.kill()
+
         with Client(leader.server.endpoint, timeout=20) as client:
             for number in range(VALUES):
                 client.put(f"state/{number}", VALUE)
             for number in range(30):
                 client.put("state/small", str(number))
+
         yield fleet, late
 
 
 def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
     fleet, late = behind
     leader = fleet.leader()
+
     sent = leader.proxy.reply_bytes
     leader.proxy.limit_rate(RATE)
     late.server.start(wait=False)
     first = late.server.pid
+
+    # Break the connection twice, and then kill the receiver.
     for share in (0.2, 0.4):
         until(lambda: sent[first] > share * PAYLOAD, "a part of the state")  # noqa: B023  # called at once
         leader.proxy.break_connections(first)
+
     until(lambda: sent[first] > 0.7 * PAYLOAD, "more of the state")
     late.server.kill()
     late.server.start(wait=False)
     late.server.wait_ready()
-    told = sent[first] + sent[late.server.pid]
-    print(f"sent {told / PAYLOAD:.2f} times the state, over two breaks and a death of the receiver")
-    assert 1 < told / PAYLOAD < 1.6  # restarting from the beginning each time would give 2.3
+
+    transferred = sent[first] + sent[late.server.pid]
+    print(f"sent {transferred / PAYLOAD:.2f} times the state, over two breaks and a death of the receiver")
+    assert 1 < transferred / PAYLOAD < 1.6  # restarting from the beginning each time would give 2.3
     assert leader.server.log().count("resuming the transfer of the state") == 3
     assert "the snapshot transfer was interrupted" in late.server.log()
     assert len(fleet.hashes()) == 1
@@ -59,12 +66,15 @@ def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
 def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Slot]) -> None:
     fleet, late = behind
     leader = fleet.leader()
+
     leader.proxy.limit_rate(RATE)
     late.server.start(wait=False)
     until(lambda: leader.proxy.reply_bytes[late.server.pid] > 0.3 * PAYLOAD, "a part of the state")
+
     leader.server.kill()
     late.server.wait_ready()
     assert "the sender has a newer snapshot" in late.server.log()
+
     leader.server.start(wait=False)
     leader.server.wait_ready()
     assert len(fleet.hashes()) == 1
@@ -75,15 +85,20 @@ def test_a_slow_link_full_of_entries_costs_no_heartbeat() -> None:
         leader = fleet.leader()
         slow = next(slot for slot in fleet.members if slot is not leader)
         others = ",".join(slot.server.endpoint for slot in fleet.members if slot is not slow)
+
         with Client(others, timeout=20) as client:
             term = client.put("before", "x").header.term
+
+            # The two values take eight seconds to reach the slow member, which is eight election timeouts.
             slow.proxy.limit_rate(len(VALUE) // 4)
             was = len(slow.server.log())
             for number in range(2):
                 client.put(f"bulk/{number}", VALUE)
+
             applied = client.status(leader.server.endpoint).raft_applied_index
             assert client.status(slow.server.endpoint).raft_applied_index < applied
             with Client(slow.server.endpoint, timeout=60) as asked:
                 retry_until_accepted(lambda: asked.get("bulk/1"))
+
             assert "lost the leader" not in slow.server.log()[was:]
             assert client.put("after", "x").header.term == term

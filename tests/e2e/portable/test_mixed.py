@@ -31,10 +31,13 @@ def test_clients_on_two_systems_exclude_each_other(endpoint: str, platform: str,
     ):
         assert other.stdout is not None
         assert other.stdout.readline().split() == [platform, "False"]
+
         assert client.event("acquired").wait(timeout=60)
         assert client.lock("held by the other").acquire(blocking=False) is False
+
         client.event("checked").set()
         with client.lock("held by the other", timeout=60):
             client.event("acquired").clear()
             client.event("checked").clear()
+
     assert other.returncode == 0

@@ -63,6 +63,7 @@ def python() -> Iterator[Start]:
 
 
 def line(child: subprocess.Popen[str]) -> str:
+    """Return the next line that the child prints."""
     assert child.stdout is not None
     return child.stdout.readline().strip()
 
@@ -84,9 +85,12 @@ def test_two_processes_take_turns(python: Start, client: coord.Client) -> None:
         "        with client.lock('turns'): client.put('n', str(int(client.get('n').text) + 1))"
     )
     client.put("n", "0")
+
     children = [python("-c", program) for _ in range(2)]
     assert [child.wait() for child in children] == [0, 0]
-    assert (found := client.get("n"))
+
+    found = client.get("n")
+    assert found
     assert found.text == "40"
 
 
@@ -94,6 +98,7 @@ def test_the_lock_of_a_killed_holder_passes_on(python: Start, client: coord.Clie
     holder = python("-c", HOLD)
     assert line(holder) == "held"
     assert client.lock("a").locked()
+
     holder.kill()
     with client.lock("a", timeout=30):
         pass
@@ -103,12 +108,16 @@ def test_the_local_server_survives_a_kill(local: LocalServer, client: coord.Clie
     value = b"\r\n\n\x1a"  # Windows translates these bytes in text mode
     with client.lock("b", ttl=60) as held:
         held.put("kept", value)
+
         killed = local.status().pid
         psutil.Process(killed).kill()
         wait_for_exit(killed)
-        assert (found := client.get("kept"))
+
+        found = client.get("kept")
+        assert found
         assert found.value == value
         held.put("kept", "still the owner")
+
     assert local.status().pid != killed
 
 
@@ -123,11 +132,13 @@ def test_a_command_runs_under_a_lock_and_its_exit_code_is_returned(python: Start
 def test_a_command_and_its_children_end_with_the_lock(python: Start, client: coord.Client, event: str) -> None:
     child = python(*COORD, "lock", event, "--ttl", "4", "--", sys.executable, "-c", FAMILY)
     grandchild = int(line(child))
+
     if event == "coord is killed":
         child.kill()
     else:
         client.lease.revoke(client.range(f"{event}/", prefix=True).items[0].lease)
         assert child.wait() == 76
+
     wait_for_exit(grandchild)
 
 
@@ -138,8 +149,10 @@ def test_a_process_registers_the_port_that_it_serves(python: Start, client: coor
         "with socket.create_server(('127.0.0.1', 0)) as server, coord.serving('web'):\n"
         "    print(server.getsockname()[1], flush=True); sys.stdin.read()"
     )
+
     first = python("-c", program)
     address = f"127.0.0.1:{line(first)}"
+
     with client.discover("web") as view:
         assert next(iter(view.changes())).instance.address == address
 
@@ -149,6 +162,7 @@ def test_the_readme_examples_run(number: int) -> None:
     done = subprocess.run(
         [sys.executable, "-c", README[number]], input="\n", capture_output=True, text=True, check=False
     )
+
     assert done.returncode == 0, done.stderr
     for expected in re.findall(r"# -> (.+)$", README[number], re.M):
         assert expected in done.stdout

@@ -50,6 +50,7 @@ def tls_server(kind: str) -> Iterator[ServerProcess]:
 
 @contextmanager
 def program(*words: str) -> Iterator[None]:
+    """Run a program for the duration of the block."""
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield
@@ -87,6 +88,7 @@ def listening(server_kind: str, chains: Chains) -> Iterator[ServerProcess]:
         flags = [*tls_flags(chains, ""), *tls_flags(chains, "peer-"), f"--initial-cluster=default={server.peer_url}"]
         flags += [f"--{side}-crl-file={chains.crl}" for side in ("client", "peer")]
         server.start(flags=[*flags, f"--peer-cert-allowed-cn={ALLOWED_CN}"])
+
         good = chains.good.context(ssl.PROTOCOL_TLS_CLIENT)
         until(lambda: is_served(server.ports[0].number, good), "the server listens", PATIENCE)
         until(lambda: "published local member" in server.log(), "both ports are open", PATIENCE)
@@ -95,11 +97,13 @@ def listening(server_kind: str, chains: Chains) -> Iterator[ServerProcess]:
 
 @pytest.mark.parametrize("side", ["client", "peer"])
 def test_listeners(listening: ServerProcess, chains: Chains, side: str) -> None:
-    port = listening.ports[side == "peer"].number
+    port = listening.ports[1 if side == "peer" else 0].number
     expected = chains.accepted(listening.kind, "c")
     if side == "client":
         expected |= WITHOUT_ALLOWED_CN
+
     request = b"GET /version HTTP/1.0\r\n\r\n" if (listening.kind, side) == ("etcd34", "peer") else HTTP2
+
     for name, row in chains.rows.items():
         logged = len(listening.log())
         assert is_served(port, row.cert.context(ssl.PROTOCOL_TLS_CLIENT), request) == (name in expected), name
@@ -114,15 +118,18 @@ def test_the_listener_of_the_grpc_proxy(chains: Chains) -> None:
     with closing(Port()) as port, closing(Port()) as unused:
         flags = [f"--listen-addr=127.0.0.1:{port.number}", f"--endpoints=127.0.0.1:{unused.number}"]
         flags += [*tls_flags(chains, ""), f"--client-crl-file={chains.crl}"]
+
         with program(sys.executable, "-m", "coord", "grpc-proxy", "start", *flags):
             until(lambda: serves(chains.good), "the proxy listens", PATIENCE)
             served = {name for name, row in chains.rows.items() if serves(row.cert)}
+
     assert served == chains.accepted("bundled", "c") | WITHOUT_ALLOWED_CN
 
 
 def test_resuming_a_session_does_not_hide_a_revoked_ca(listening: ServerProcess, chains: Chains) -> None:
     context = chains.rows["the intermediate CA is revoked"].cert.context(ssl.PROTOCOL_TLS_CLIENT)
     good = chains.good.context(ssl.PROTOCOL_TLS_CLIENT)
+
     for each, served in ((context, False), (good, True)):
         each.maximum_version = ssl.TLSVersion.TLSv1_2  # sessions are ready after the handshake
         sessions: list[ssl.SSLSession | None] = [None]
@@ -137,10 +144,12 @@ def test_the_last_common_name_is_the_user(server_kind: str, chains: Chains) -> N
     with tls_server(server_kind) as server:
         server.peer_url = server.peer_url.replace("https:", "http:")
         server.start(flags=[*tls_flags(chains, ""), "--client-cert-auth", "--bcrypt-cost=4"])
+
         with connect("last") as ann, connect("first") as bob:
             for user in ("root", ALLOWED_CN):
                 ann.auth.add_user(user, "secret")
                 ann.auth.grant_role(user, "root")
+
             ann.auth.enable()
             ann.put("key")
             with pytest.raises(PermissionDenied):
@@ -193,6 +202,7 @@ def test_members_calling_members(server_kind: str, chains: Chains, servers: Serv
         others = ",".join(f"m{number}={url}" for number, url in enumerate(servers.urls.values()))
         initial = f"--initial-cluster=default={member.peer_url},{others}"
         member.start(flags=[*tls_flags(chains, ""), *tls_flags(chains, "peer-"), initial])
+
         servers.check(chains.accepted(member.kind, "s"))
         if member.kind == "bundled":
             reasons = ("has expired", "digest algorithm too weak", "Hostname mismatch")
@@ -231,6 +241,7 @@ def test_the_client(chains: Chains, servers: Servers) -> None:
     for name, url in servers.urls.items():
         with coord.connect(url, tls=coord.Tls(ca=chains.ca)) as client:
             until(partial(has_verdict, name, client), name, PATIENCE)
+
     servers.check(chains.accepted("bundled", "s"))
 
 

@@ -46,6 +46,8 @@ def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapsh
     with running_cluster("bundled", flags=flags) as (moved, other, late):
         with Client(moved.endpoint, timeout=20) as client:
             moved_id = client.status().header.member_id
+
+        # One member changes its peer address while `late` is down.
         late.stop()
         moved.ports.append(Port())
         moved.peer_url = f"http://127.0.0.1:{moved.ports[-1].number}"
@@ -53,13 +55,18 @@ def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapsh
             update = rpc_pb2.MemberUpdateRequest(ID=moved_id, peerURLs=[moved.peer_url]).SerializeToString()
             channel.unary_unary(methods.MEMBER_UPDATE.path)(update, timeout=20)
         moved.restart()
+
+        # Write enough for the log to be purged, so that `late` will need a snapshot.
         with Client(moved.endpoint, timeout=20) as client:
             for number in range(100):
                 client.put("key", str(number))
+
+        # Only the moved member and `late` remain, so they must elect one of them.
         other.stop()
         moved.stop()  # after a restart, its log begins at the last snapshot
         moved.start(wait=False)
         late.start()
+
         with Client(late.endpoint, timeout=20) as client:
             assert client.range("key").items[0].value == b"99"
         assert "fetching a snapshot" in late.log()
@@ -77,9 +84,11 @@ def test_a_member_is_replaced() -> None:
         others = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(cluster))
         joining = [*FAST, "--name=new", f"--initial-cluster={others},new={new.peer_url}"]
         new.start(flags=[*joining, "--initial-cluster-state=existing"], wait=False)
+
         retry_until_accepted(lambda: client.maintenance.promote_member(added.id))
         new.wait_ready()
         retry_until_accepted(lambda: client.maintenance.move_leader(added.id))
+
         gone = cluster[0]
         with Client(gone.endpoint, timeout=20) as asked:
             number = asked.status().header.member_id
@@ -87,11 +96,14 @@ def test_a_member_is_replaced() -> None:
             left: tuple[ClusterMember, ...] = retry_until_accepted(
                 lambda: asked.maintenance.remove_member(number), refusals=(RequestRefused,)
             )
+
         assert number not in {member.id for member in left}
         until(lambda: not gone.running, "the removed member to stop", 30)
         with Client(endpoints([*cluster[1:], new]), timeout=20) as rest:
             retry_until_accepted(lambda: rest.put("replaced", "x"))
             assert len(rest.members()) == 3
+
+        # The removed member cannot come back.
         gone.start(wait=False)
         until(lambda: "was removed" in gone.log(), "a refusal", 30)
 
@@ -102,10 +114,13 @@ def test_a_joining_member_waits_for_members_that_start_later() -> None:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
         with Client(first.endpoint, timeout=20) as client:
             client.maintenance.add_member([second.peer_url], learner=True)
+
         first.kill()
+
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
         second.start(flags=[*FAST, "--name=b", both, "--initial-cluster-state=existing"], wait=False)
         until(lambda: "no member of a running cluster responds" in second.log(), "it to ask in vain", 30)
+
         first.start(wait=False)
         until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
 
@@ -118,6 +133,7 @@ def test_a_joining_member_retries_while_it_is_unknown() -> None:
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
         second.start(flags=[*FAST, "--name=b", both, "--initial-cluster-state=existing"], wait=False)
         until(lambda: "the cluster has no member at" in second.log(), "it to be told that it is unknown", 30)
+
         with Client(first.endpoint, timeout=20) as client:
             client.maintenance.add_member([second.peer_url], learner=True)
         until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
@@ -127,14 +143,17 @@ def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProce
     """Regression: the leader disconnected its peers first, so the handover took 5 s and clients were not notified."""
     leader = leader_of(cluster)
     follower = next(member for member in cluster if member is not leader)
+
     for member in (follower, leader):
         written: list[int] = []
         writers = [in_thread(partial(write_until_refused, member.endpoint, written)) for _ in range(40)]
         until(lambda: len(written) > 200, "many writes")  # noqa: B023  # called at once
+
         member.stop()
         for writer in writers:
             writer()
         assert "stopping with pending requests" not in member.log()
+
         member.start(wait=False)
         member.wait_ready()
 
@@ -149,6 +168,7 @@ def disks_that_may_hang() -> Iterator[tuple[ServerProcess, list[ServerProcess]]]
             member.argv = [sys.executable, "-m", "tests.e2e.support.hanging_disk"]
             member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *FAST], wait=False)
             stack.callback(member.kill)
+
         for member in members:
             member.wait_ready()
         leader = leader_of(members)
@@ -156,6 +176,7 @@ def disks_that_may_hang() -> Iterator[tuple[ServerProcess, list[ServerProcess]]]
 
 
 def hang(member: ServerProcess) -> None:
+    """Make the disk of a member from `disks_that_may_hang` hang."""
     member.signal(signal.SIGUSR1)
     until(lambda: hanging_disk.HANG_MESSAGE in member.log(), "the disk to hang")
 
@@ -165,6 +186,7 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
     """Regression: the leader kept sending heartbeats, and no lease could be renewed while it hung."""
     with disks_that_may_hang() as (leader, others), Client(endpoints(others), timeout=5) as client:
         lease = client.lease.grant(60)
+
         hang(leader)
         assert retry_until_accepted(lambda: client.lease.keep_alive_once(lease.id)).ttl == 60
         client.put("hanging", "x")
@@ -180,14 +202,17 @@ def test_a_watch_leaves_a_member_whose_disk_hangs() -> None:
         for _ in range(12):  # some on each member
             client = stack.enter_context(Client(endpoints([leader, *followers]), timeout=20))
             watches.append(stack.enter_context(client.watch("hanging")))
+
         hang(followers[0])
         with Client(endpoints([leader, followers[1]]), timeout=20) as client:
             last = [client.put("hanging", str(number)).revision for number in range(3)][-1]
+
         for watch in watches:
             until(lambda: watch.next(timeout=20).revision >= last, "the last change")  # noqa: B023  # called at once
 
 
 def write_until_refused(endpoint: str, written: list[int]) -> None:
+    """Keep writing, and append each revision to `written`, until a request fails."""
     with Client(endpoint, timeout=2) as client, suppress(CoordError):
         while True:
             written.append(client.put("under way", bytes(20_000)).header.revision)
@@ -203,11 +228,13 @@ def first_behind_a_proxy(flags: list[str], seconds: float = 30.0) -> Iterator[tu
         ear = Proxy(f"{first.home}/ear", f"{first.home}/behind")
         ear.start()
         stack.callback(ear.stop)
+
         urls = [f"unix://{first.home}/ear", *(member.peer_url for member in members[1:])]
         initial = ",".join(f"m{number}={url}" for number, url in enumerate(urls))
         for number, member in enumerate(members):
             own = [f"--name=m{number}", f"--initial-cluster={initial}", f"--initial-advertise-peer-urls={urls[number]}"]
             member.start(flags=[*flags, *own], wait=False)
+
         for member in members:
             member.wait_ready(seconds)
         yield members, ear
@@ -230,11 +257,13 @@ def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
     """A one-way partition: the member can send but not receive."""
     with deaf_follower() as (deaf, ear, client):
         term = client.put("deaf", "x").header.term
+
         ear.set_link(Link.DOWN)
         with Client(deaf.endpoint) as cut_off, pytest.raises(CoordError):
             cut_off.get("deaf", timeout=5)  # for ten election timeouts
         ear.set_link(Link.UP)
         deaf.wait_ready()
+
         assert client.put("deaf", "y").header.term == term
 
 
@@ -243,9 +272,11 @@ def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
     """Regression: its outbound streams predated its removal and were idle, so it never stopped."""
     with deaf_follower() as (deaf, ear, client):
         number = client.status(deaf.endpoint).header.member_id
+
         ear.set_link(Link.DOWN)
         client.maintenance.remove_member(number)
         until(lambda: not deaf.running, "the removed member to stop", 30)
+
         _, found, later = deaf.log().partition("this member was removed")
         assert found
         assert "reachable again" not in later, "a removed member must not log its peers as reachable"
@@ -257,6 +288,7 @@ def test_a_stopping_leader_transfers_leadership() -> None:
         others = [member for member in members if member is not leader]
         with Client(endpoints(others), timeout=4) as client:
             client.put("handed", "x")
+
             assert leader.stop() == -signal.SIGTERM
             client.put("handed", "y")  # an election would exceed this limit
 
@@ -286,7 +318,9 @@ def test_tests_can_have_a_cluster(coord_cluster: LocalCluster) -> None:
         with client.lock("trial"):
             coord_cluster.signal(coord_cluster.members[0], signal.SIGKILL)
             client.put("trial/key", "x")
+
         assert not coord_cluster.members[0].running
+
         coord_cluster.start()
         assert coord_cluster.members[0].running
         assert len(client.members()) == 3
@@ -295,8 +329,10 @@ def test_tests_can_have_a_cluster(coord_cluster: LocalCluster) -> None:
 def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
     with running_cluster("bundled", 2, flags=FAST) as (alone, other), grpc.insecure_channel(alone.target) as channel:
         other.close()
+
         read = channel.unary_stream(methods.KV_RANGE_STREAM.path, rpc_pb2.RangeRequest.SerializeToString)
         assert list(read(rpc_pb2.RangeRequest(key=b"k", serializable=True), timeout=20))
+
         with pytest.raises(grpc.RpcError):
             list(read(rpc_pb2.RangeRequest(key=b"k"), timeout=1))
 
@@ -309,6 +345,7 @@ def test_a_member_without_a_quorum_is_alive_but_not_ready() -> None:
     with running_cluster("bundled", 2, flags=FAST) as (alone, other):
         other.close()
         until(lambda: page("/health") == (503, '{"health":"false","reason":"RAFT NO LEADER"}\n'), "it has no leader")
+
         status, text = page("/readyz")
         assert status == 503
         assert "[-]linearizable_read failed: " in text

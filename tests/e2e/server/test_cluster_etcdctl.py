@@ -101,11 +101,13 @@ class Cluster:
         words = ("member", "add", name, f"--peer-urls={made.peer_url}", *flags)
         shown = works(lambda: self.etcdctl(*words, at=at))  # etcd requires members to have been connected for 5 s
         assert re.match(r"Member +[0-9a-f]+ added (as learner )?to cluster +[0-9a-f]+\n", shown)
+
         made.env = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', shown, re.MULTILINE))
         assert made.env.pop("ETCD_INITIAL_ADVERTISE_PEER_URLS") == made.peer_url  # also passed as a flag
         assert made.env["ETCD_NAME"] == name
         assert made.env["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
         assert f"{name}={made.peer_url}" in made.env["ETCD_INITIAL_CLUSTER"].split(",")
+
         self.members[name] = made
         return made
 
@@ -180,9 +182,12 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
     assert [row["STATUS"] for row in rows.values()] == ["started"] * 3
     assert {row["IS LEARNER"] for row in rows.values()} == {"false"}
     assert {row["CLIENT ADDRS"] for row in rows.values()} == {each.endpoint for each in cluster.members.values()}
+
     with Writer(cluster) as writer:
         for name, member in cluster.members.items():
             leader = cluster.leader()
+
+            # A leader hands over before it stops. Only the leader itself accepts that request.
             if leader == name:
                 other = next(each for each in cluster.members if each != name)
                 refused = cluster.refused("move-leader", ids[other], at=[other])
@@ -190,13 +195,16 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
                 moved = cluster.etcdctl("move-leader", ids[other])
                 assert moved == f"Leadership transferred from {ids[name]} to {ids[other]}\n"
                 cluster.wait_for_leader(other)
+
             member.stop()
             rest = [each for each in cluster.members if each != name]
             cluster.etcdctl("endpoint", "health", at=rest)
             member.start(wait=False)
             member.wait_ready()
             works(lambda: cluster.etcdctl("endpoint", "health", "--cluster"))
+
         assert "bad leader transferee" in cluster.refused("move-leader", "abc")
+
     writer.check()
     cluster.agree()
     assert cluster.ids() == ids
@@ -206,15 +214,18 @@ def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
     with Writer(cluster) as writer:
         member = cluster.members["infra1"]
         number = cluster.ids()["infra1"]
+
         member.ports.append(Port())
         member.peer_url = f"http://127.0.0.1:{member.ports[-1].number}"
         # The member that moves may not learn of the commit, because the others already dial its new address.
         shown = cluster.etcdctl("member", "update", number, f"--peer-urls={member.peer_url}", at=["infra0"])
         assert re.fullmatch(rf"Member +{number} updated in cluster +[0-9a-f]+\n", shown)
+
         member.stop()
         member.start(wait=False)
         member.wait_ready()
         assert cluster.table("member", "list")[number]["PEER ADDRS"] == member.peer_url
+
     writer.check()
     cluster.agree()
 
@@ -225,24 +236,32 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
         number = cluster.ids()[lost]
         cluster.members[lost].kill()
         works(lambda: cluster.etcdctl("put", "while", "one is dead"))
+
         shown = cluster.refused("endpoint", "status", "--cluster")
         assert f"Failed to get the status of endpoint {cluster.members[lost].endpoint}" in shown
+
+        # No member can be added before the dead one is removed.
         for flags in ((), ("--learner",)):
             words = ("member", "add", "infra3", "--peer-urls=http://127.0.0.1:1", *flags)
             assert "etcdserver: unhealthy cluster" in cluster.refused(*words)
+
         shown = cluster.etcdctl("member", "remove", number)
         assert re.fullmatch(rf"Member +{number} removed from cluster +[0-9a-f]+\n", shown)
         removed = cluster.members.pop(lost)
+
         new = cluster.add("infra3")
         [row] = [row for row in cluster.table("member", "list").values() if row["STATUS"] == "unstarted"]
         assert row["NAME"] == ""
         assert row["PEER ADDRS"] == new.peer_url
         assert row["CLIENT ADDRS"] == ""
+
         new.start(flags=[], wait=False)
         new.wait_ready()
         assert sorted(cluster.ids()) == sorted(cluster.members)
+
     writer.check()
     cluster.agree()
+
     assert "etcdserver: member not found" in cluster.refused("member", "remove", number)
     removed.start(wait=False)
     until(lambda: not removed.running, "who was removed to stop", PATIENCE)
@@ -255,6 +274,7 @@ def test_members_must_be_connected_for_a_while_before_a_change(cluster: Cluster)
     member.kill()
     member.start(wait=False)
     member.wait_ready()
+
     add = ("member", "add", "infra3", "--peer-urls=http://127.0.0.1:1", "--learner")
     assert "etcdserver: unhealthy cluster" in cluster.refused(*add)
     works(lambda: cluster.etcdctl(*add))
@@ -264,10 +284,13 @@ def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None
     with Writer(cluster) as writer:
         until(lambda: len(writer.acknowledged) > 50, "some keys", PATIENCE)
     writer.check()  # all members are caught up, so losing two loses no data
+
     for name in ("infra0", "infra2"):
         cluster.members.pop(name).close()  # kill -9, and delete its data
     left = cluster.members["infra1"]
     assert "Error: " in cluster.refused("put", "a", "b", "--command-timeout=2s")
+
+    # The survivor becomes a cluster of one, and then starts without that flag again.
     left.stop()
     words = left.flags
     left.start(flags=[*words, "--force-new-cluster"], wait=False)
@@ -276,10 +299,12 @@ def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None
     left.stop()
     left.start(flags=words, wait=False)
     left.wait_ready()
+
     for name in ("infra3", "infra4"):
         new = cluster.add(name, at=["infra1"])
         new.start(flags=[], wait=False)
         new.wait_ready()
+
     assert sorted(cluster.ids()) == ["infra1", "infra3", "infra4"]
     writer.check()
     cluster.agree()

@@ -37,14 +37,17 @@ class Cluster:
         self.ca.write_bytes(self.authority.ca.read_bytes())
         self.cert, self.key = self.authority.issue("client")
         self.own = Tls(ca=self.ca, cert=self.cert, key=self.key)
+
         self.members = [stack.enter_context(ServerProcess("bundled", probe=False)) for _ in range(3)]
         for member in self.members:
             member.endpoint = member.endpoint.replace("http:", "https:")
             member.peer_url = member.peer_url.replace("http:", "https:")
+
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(self.members))
         for number, member in enumerate(self.members):
             cert, key = self.authority.issue(f"m{number}")
             member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *self.flags(cert, key)])
+
         for member in self.members:
             self.wait_ready(member)
 
@@ -80,9 +83,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
     files = (f"--cacert={cluster.ca}", f"--cert={cluster.cert}", f"--key={cluster.key}")
     ctl = Etcdctl(etcdctl(), cluster.members[0].endpoint)
+
     assert ctl(*files, "put", "a", "b") == "OK\n"
     ended = ctl.run(*files, "endpoint", "health", "--cluster")
     assert (ended.stdout + ended.stderr).count("is healthy") == 3
+
     assert ctl.run(files[0], "put", "a", "b", "--command-timeout=2s").returncode != 0, "without a certificate"
 
 
@@ -115,6 +120,7 @@ def test_only_peers_with_a_certificate_from_the_ca_are_accepted(cluster: Cluster
     assert ask(member, cluster.own)
     assert not ask(member, None)
     assert not ask(member, Tls(ca=cluster.ca))
+
     strange = Authority(tmp_path / "strange").tls()
     assert not ask(member, Tls(ca=cluster.ca, cert=strange.cert, key=strange.key))
     assert not ask(member, Tls(ca=strange.ca, cert=cluster.cert, key=cluster.key))
@@ -132,6 +138,7 @@ def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Pat
         member.peer_url = member.peer_url.replace("http:", "https:")
         flags = [f"--initial-cluster=default={member.peer_url}", f"--peer-skip-client-san-verification={skip}"]
         member.start(flags=[*flags, *only("member", authority, "default")])
+
         assert ask(member, caller("IP:127.0.0.1"), members=1)
         assert ask(member, caller("IP:127.0.0.2,DNS:localhost"), members=1)
         assert ask(member, caller("IP:127.0.0.2"), members=1) is skip
@@ -156,19 +163,27 @@ def test_certificates_are_renewed_without_a_restart(cluster: Cluster, tmp_path: 
     first = cluster.members[0]
     cert = cluster.authority.home / "m0.pem"
     before = shown(cluster, first)
+
+    # A certificate is not used before its key has arrived.
     old = cert.read_bytes()
     new = Authority(tmp_path / "second")
     cert.write_bytes(new.issue("m0")[0].read_bytes())
     assert shown(cluster, first) == before, "the new certificate has no key yet"
     cert.write_bytes(old)
+
+    # Trust both CAs, and replace the members' certificates.
     cluster.ca.write_bytes(cluster.authority.ca.read_bytes() + new.ca.read_bytes())
     for number in range(3):
         for made, used in zip(new.issue(f"m{number}"), _files(cluster, number), strict=True):
             used.write_bytes(made.read_bytes())
     assert shown(cluster, first) != before
+
+    # Trust only the new CA, and replace the client's certificate.
     cluster.ca.write_bytes(new.ca.read_bytes())
     for made, used in zip(new.issue("client"), (cluster.cert, cluster.key), strict=True):
         used.write_bytes(made.read_bytes())
+
+    # A restart forces new connections between the members.
     first.kill()
     first.start()
     cluster.wait_ready(first)
@@ -183,6 +198,7 @@ def _files(cluster: Cluster, number: int) -> tuple[Path, Path]:
 
 
 def joiner(stack: ExitStack, first: ServerProcess, authority: Authority, name: str, *flags: str) -> ServerProcess:
+    """Add a learner to the cluster of `first`, and start it with a certificate for `name`."""
     member = stack.enter_context(ServerProcess("bundled"))
     member.peer_url = member.peer_url.replace("http:", "https:")
     with Client(first.endpoint, timeout=20) as client:
@@ -206,6 +222,7 @@ def test_a_common_name_may_be_asked_for(tmp_path: Path) -> None:
         first.peer_url = first.peer_url.replace("http:", "https:")
         initial = f"--initial-cluster=first={first.peer_url}"
         first.start(flags=["--name=first", initial, *only("member", authority, "first")])
+
         joiner(stack, first, authority, "stranger")
         reason = "authentication failed: common name stranger"
         until(lambda: reason in first.log(), "the stranger to be refused", PATIENCE)
@@ -219,6 +236,7 @@ def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -
         first.peer_url = first.peer_url.replace("http:", "https:")
         flags = ["--name=first", f"--initial-cluster=first={first.peer_url}", *only("outgoing", authority, "first")]
         first.start(flags=[*flags, f"--peer-crl-file={authority.revoke(cert)}"])
+
         joiner(stack, first, authority, "second", f"--peer-client-cert-file={cert}", f"--peer-client-key-file={key}")
         until(lambda: "is revoked" in first.log(), "the second member to be refused", PATIENCE)
 
@@ -229,11 +247,14 @@ def test_members_may_make_their_own_certificates_and_use_them_after_they_expire(
         for member in members.values():
             member.peer_url = member.peer_url.replace("http:", "https:")
         initial = ",".join(f"{name}={member.peer_url}" for name, member in members.items())
+
+        # The first member finds a certificate that it seems to have generated, and that has expired.
         home = first.data_dir / "fixtures" / "peer"
         home.mkdir(parents=True)
         expired = Cert(home, None, days=(-2, -1))
         for name, path in (("cert.pem", expired.file), ("key.pem", expired.key_file)):
             (home / name).write_bytes(path.read_bytes())
+
         for name, member in members.items():
             member.start(flags=[f"--name={name}", f"--initial-cluster={initial}", "--peer-auto-tls"], wait=False)
         for member in members.values():
@@ -253,10 +274,12 @@ def test_files_that_cannot_be_used_end_the_start(
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("m0")
     break_it(cert, key)
+
     with ServerProcess("bundled") as member:
         member.peer_url = member.peer_url.replace("http:", "https:")
         words = [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--initial-cluster=default={member.peer_url}"]
         member.start(flags=words, wait=False)
         until(lambda: not member.running, "the start to fail", PATIENCE)
+
         assert text in member.log()
         assert str(cert) in member.log()

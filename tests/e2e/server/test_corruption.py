@@ -60,6 +60,7 @@ def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed
         with Client(endpoints(members), timeout=20) as client:
             for number in range(20):
                 client.put(f"kept/{number}", "true")
+
             number = client.status(bad.endpoint).header.member_id
             bad.stop()
             corrupt(bad, b"kept/7", b"false")
@@ -72,6 +73,7 @@ def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed
             # Without the initial check, the member would serve corrupt data until the leader detects it.
             bad.start(flags=bad.flags[:-1], wait=False)
             until(lambda: "corrupt cluster" in refusal(lambda: client.put("late", "x")), "the alarm", 60)
+
             assert [(alarm.kind, alarm.member_id) for alarm in client.maintenance.alarms()] == [("CORRUPT", number)]
             assert etcdctl(good[0], "alarm", "list").split() == [f"memberID:{number}", "alarm:CORRUPT"]
             assert client.status(good[0].endpoint).errors == (f"memberID:{number} alarm:CORRUPT ",)
@@ -90,6 +92,7 @@ def test_members_are_compared_after_a_compaction() -> None:
     with running_cluster("bundled", flags=flags) as members, Client(endpoints(members), timeout=20) as client:
         revision = client.put("k", "v").header.revision
         assert not any("finished peer corruption check" in member.log() for member in members)
+
         client.compact(revision)
         until(lambda: any("finished peer corruption check" in member.log() for member in members), "a comparison")
 
@@ -101,9 +104,11 @@ def test_members_that_agree_raise_no_alarm_under_load_and_compaction() -> None:
             done = client.put(f"load/{number % 30}", str(number))
             if number % 100 == 99:
                 client.compact(done.header.revision - 50)
+
         members[0].kill()
         members[0].start(wait=False)
         members[0].wait_ready()
+
         until(lambda: "finished peer corruption check" in leader_of(members).log(), "a comparison", 60)
         assert client.maintenance.alarms() == ()
         assert not any("mismatch" in member.log() for member in members)

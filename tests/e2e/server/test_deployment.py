@@ -40,6 +40,7 @@ def instructions(name: str) -> list[str]:
 
 
 def assignments(lines: list[str]) -> dict[str, str]:
+    """Parse lines of NAME=VALUE pairs."""
     return dict(word.split("=", 1) for line in lines for word in shlex.split(line))
 
 
@@ -63,6 +64,8 @@ def is_healthy(container: Container) -> bool:
 
 def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     mounts = {path: host.volume("data") for path in instructions("VOLUME")}
+
+    # The container itself: process 1, an ordinary user, no capabilities, and a read-only file system.
     look = "echo process $$; id -u; grep CapEff /proc/self/status; test ! -w / -a ! -w /tmp"
     shell = host.start("shell", ["sh", "-c", look], {}, mounts, USER)
     assert shell.wait_for_exit() == 0
@@ -72,8 +75,10 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     server.wait_for(SERVING, PATIENCE)
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
     assert server.run("coord", "put", "key", "value", "--command-timeout=60").stdout == "OK\n"
+
     page = server.run("curl", "-H", "Origin: http://page.example", f"http://{server.address}:2379/version")
     assert "Web pages may not" in page.stdout
+
     assert server.stop() == 0
     assert server.printed_at("closed etcd server")
     assert not is_healthy(server)
@@ -82,9 +87,15 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
 @pytest.mark.parametrize("source", ["flags", "variables"])
 def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source: str) -> None:
     settings = {"data-dir": "/var/lib/coord/a", "advertise-client-urls": "http://coord:2379"}
-    flags = [word for name, value in settings.items() for word in (f"--{name}", value)] * (source == "flags")
-    variables = {variable(name): value for name, value in settings.items() if source == "variables"}
+    flags = []
+    variables = {}
+    if source == "flags":
+        flags = [word for name, value in settings.items() for word in (f"--{name}", value)]
+    else:
+        variables = {variable(name): value for name, value in settings.items()}
+
     server = host.start("coord", COMMAND + flags, VARIABLES | variables, {"/var/lib/coord": host.volume("data")}, USER)
+
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
     members = server.run("coord", "member", "list", "--endpoints=http://coord:2379", "--command-timeout=60")
     assert "http://coord:2379" in members.stdout
@@ -101,13 +112,17 @@ def test_the_image_advertises_the_port_that_it_listens_on_and_ignores_empty_vari
 
 def test_the_image_is_healthy_with_the_folders_of_cluster_init(host: Host) -> None:
     init = code_blocks("deployment.md", "Compose")[1].splitlines()[0]
+
     (host.home / "deploy").mkdir()
     assert host.succeeds("env", f"--chdir={host.home}", *shlex.split(init), "--config-dir=/srv/coord")
+
     variables = VARIABLES | {"ETCD_CONFIG_FILE": "/srv/coord/server.yaml"}
+
     members = []
     for name in ("coord1", "coord2", "coord3"):
         mounts = {"/var/lib/coord": host.volume(name), "/srv/coord": host.home / "deploy/prod" / name}
         members.append(host.start(name, COMMAND, variables, mounts, USER))
+
     for member in members:
         until(partial(is_healthy, member), "it is healthy", PATIENCE)
 
@@ -137,13 +152,18 @@ def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -
         assert ended.returncode == status, ended
         return ended.stdout
 
+    # Fill the quota, and recover from that.
     assert "SpaceExceeded" in server.run("python", "-c", FILL).stderr
     show, compact, *rest = documented("server.md", "Keep the database small")
     [revision] = re.findall(r"(\d+) +memberID", run(show, status=1))
+
     for command in (re.sub(r"\d+", revision, compact), *rest, "coord put key value"):
         run(command)
+
+    # Both a manual and a scheduled backup are readable.
     _, shown = map(run, documented("backups.md", "Save a snapshot"))
     assert f" {int(revision) + 1} " in shown
+
     [scheduled] = host.volume("data").glob("backups/*.db")
     run(f"coord snapshot status {scheduled}")
 
@@ -161,6 +181,7 @@ class Compose:
             target: DEPLOY / source if source.startswith(".") else self.host.volume(source)
             for source, target, *_ in (volume.split(":") for volume in service["volumes"])
         }
+
         files = [self.host.home / each["path"] for each in service.get("env_file", ())]
         variables = VARIABLES | assignments([file.read_text() for file in files if file.exists()])
         return self.host.start(
@@ -181,9 +202,13 @@ def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: H
     first = compose.start("app")
     first.wait_for("leads and counts", PATIENCE)
     second = compose.start("app")
+
+    # One member and the application's leader stop.
     assert members[0].stop() == 0
     assert first.stop() == 143
     second.wait_for("leads and counts", PATIENCE)
+
+    # Without a majority, the last member is unhealthy.
     members[1].kill()
     assert not is_healthy(members[2])
 
@@ -191,9 +216,11 @@ def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: H
 def test_the_application_of_compose_has_a_user_after_the_steps_for_the_console(host: Host) -> None:
     compose = Compose(host)
     first, *_ = compose.start_members()
+
     steps = re.sub(r"docker compose exec (-T )?coord1 ", "", code_blocks("deployment.md", "Console")[0])
     script = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60; docker() {{ :; }}\n{steps}"
     first.run("sh", "-ec", script).check_returncode()
+
     assert "use COORD_USER and COORD_PASSWORD" in first.run("coord", "get", "a", "--command-timeout=60").stderr
     compose.start("app").wait_for("leads and counts", PATIENCE)
 
@@ -240,6 +267,7 @@ class StatefulSet:
         fields = {"metadata.name": name, "metadata.namespace": self.namespace}
         for each in container["env"]:
             variables[each["name"]] = expand(each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]])
+
         secrets = {
             each["name"]: each["secret"]["secretName"] for each in self.pod.get("volumes", ()) if "secret" in each
         }
@@ -247,11 +275,13 @@ class StatefulSet:
             expand(each["mountPath"]): self.host.volume(secrets.get(each["name"], each["name"] + name))
             for each in container["volumeMounts"]
         }
+
         command = [expand(word) for word in container.get("command", ())] or COMMAND
         domain = f"{name}.{self.spec['serviceName']}.{self.namespace}.svc.cluster.local"
         return self.host.start(domain, command, VARIABLES | variables, mounts, self.pod["securityContext"]["runAsUser"])
 
     def passes(self, pod: Container, kind: str) -> bool:
+        """Return whether the pod passes its "startup", "readiness" or "liveness" probe."""
         probe = self.container[f"{kind}Probe"]
         [port] = (each["containerPort"] for each in self.container["ports"] if each["name"] == probe["httpGet"]["port"])
         url = f"http://{pod.address}:{port}{probe['httpGet']['path']}"
@@ -275,10 +305,12 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
     pods = [members.start(number) for number in range(members.spec["replicas"])]
     for pod in pods:
         members.wait_until_ready(pod)
+
     assert pods[2].stop() == 0
     pods[1].kill()
     assert not members.passes(pods[0], "readiness")
     assert members.passes(pods[0], "liveness")
+
     members.wait_until_ready(members.start(1))
 
 
@@ -295,17 +327,22 @@ kubectl() {  # stores each Secret and ConfigMap as a folder; as in a pod, a Secr
 def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Host) -> None:
     prelude = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60{KUBECTL}"
     init, add_user, deploy, save, replace_secrets, *_ = code_blocks("deployment.md", "A secure cluster")
+
     (host.home / "deploy").symlink_to(DEPLOY)
     assert host.succeeds("sh", "-ec", prelude + init)
     revoke_a_certificate(host.home / "prod")
     assert host.succeeds("sh", "-ec", prelude + replace_secrets)
+
     members = StatefulSet(host, "default")
     members.kustomize()
     pods = [members.start(number) for number in range(3)]
     for pod in pods:
         members.wait_until_ready(pod)
+
     pods[0].run("sh", "-ec", prelude + add_user + deploy + save).check_returncode()  # where a forwarded port ends
     assert host.succeeds("sh", "-ec", prelude + replace_secrets)
+
+    # Every member accepts root's certificate, and closes the connection for the revoked one.
     for pod in pods:
         requests = (prelude + request_version("127.0.0.1", user) for user in ("prod/root", "leaked"))
         assert [pod.run("sh", "-ec", each).stdout for each in requests] == ["200", "000"]

@@ -79,11 +79,13 @@ SETTINGS = ("User", "Environment", "ExecStart")
 def machine() -> Iterator[Machine]:
     if os.geteuid() != 0 or subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:
         pytest.skip("needs root and namespaces, to run the server as another user")
+
     needed = {Path(each).resolve() for each in (sys.prefix, sys.base_prefix, ROOT)}
     script = f"{BOOT}{reveal(needed)}echo ready; exec sleep infinity"
     with Subprocess("env", f"PATH={PATH}", "unshare", "--net", "--mount", "sh", "-ec", script) as holder:
         holder.wait_for("ready")
         made = Machine(holder.pid)
+
         [add_user] = re.findall(r".*systemd-sysusers", code_blocks("deployment.md", "systemd")[0])
         made.run(f"cd {ROOT}; {add_user}; install -d -o coord -g coord -m 700 /var/lib/coord")
         yield made
@@ -97,16 +99,19 @@ def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> Non
 
     with machine.serving():
         machine.run("\n".join([endpoint, "coord put key saved", *backup, "coord put key lost"]))
+
     new_machine = "rm -r /var/lib/coord; mkdir -m 700 home; mv backup.db home; cd home\n"
     machine.run(move_aside + new_machine + restore)
     with machine.serving():
         assert machine.run(f"{read}; coord put key recovered") == "saved\nOK\n"
 
+    # As root, the recovery changes nothing, and prints the command to use instead.
     refusal = machine.run(recover.removeprefix("runuser -u coord -- "), status=2)
     assert machine.run("find /var/lib/coord ! -user coord") == ""
     machine.run(refusal.splitlines()[-1])
     with machine.serving():
         assert machine.run(read) == "recovered\n"
+
     machine.run(recover)
     with machine.serving():
         assert machine.run(read) == "recovered\n"
@@ -124,9 +129,12 @@ def test_root_does_not_restore_into_the_directory_of_the_server(machine: Machine
 )
 def test_a_server_that_is_denied_its_directory_names_the_remedy(machine: Machine, mistake: str) -> None:
     user = machine.run(f"{mistake}; id -u coord").strip()
+
     with machine.start() as server:
         assert server.wait_for_exit(PATIENCE) == 1
+
     assert re.search(rf"runs as user ID {user}, and /var/lib/coord\S* belongs to user ID 0", server.text), server.text
+
     [remedy] = re.findall("`(.*)`", server.text)
     machine.run(remedy)
     with machine.serving():

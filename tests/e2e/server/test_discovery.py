@@ -35,6 +35,7 @@ def four() -> Iterator[list[ServerProcess]]:
 
 
 def start(*servers: ServerProcess, flags: Sequence[str]) -> None:
+    """Start the servers, and wait until each is ready as a member or as a proxy."""
     for server in servers:
         server.log_path.unlink(missing_ok=True)
         server.start(flags=flags)
@@ -42,6 +43,7 @@ def start(*servers: ServerProcess, flags: Sequence[str]) -> None:
 
 
 def endpoints(proxy: ServerProcess) -> list[str]:
+    """Return the client URLs of the members that a v2 proxy knows."""
     return get(proxy, "/v2/config/local/proxy").json["endpoints"]
 
 
@@ -49,16 +51,19 @@ def check_three_members_and_a_proxy(servers: list[ServerProcess]) -> None:
     [proxy] = [server for server in servers if PROXY_READY in server.log()]
     members = {server.endpoint for server in servers if server is not proxy}
     until(lambda: set(endpoints(proxy)) == members, "the proxy knows all members")
+
     waiter = Call(proxy, "GET", "/v2/keys/greeting?wait=true")
     assert Call(proxy, "PUT", "/v2/keys/greeting", "value=hello").answer().status == 201
     assert waiter.answer().node["value"] == "hello"
     for server in servers:
         assert keys(server, "GET", "/greeting", quorum="true").node["value"] == "hello"
         assert set(get(server, "/v2/machines").body.split(", ")) == members
+
     assert keys(proxy, "DELETE", "/greeting").status == 200
 
 
 def check_fails(server: ServerProcess, message: str, *flags: str) -> None:
+    """Check that the server exits with code 1 and logs the message."""
     process = server.start(flags=flags).process
     assert process is not None
     assert process.wait(PATIENCE) == 1
@@ -70,6 +75,7 @@ def test_by_url(four):
         flags = ["--discovery", run_coord("discovery", "new", "--size=3", "--endpoints", service.endpoint)]
         start(*four, flags=flags)
     check_three_members_and_a_proxy(four)
+
     for server in four:
         server.kill()
     start(*four, flags=flags)  # the discovery service is gone
@@ -80,9 +86,11 @@ def test_by_url(four):
 def test_by_token_in_etcd_with_authentication(four):
     with running(ETCD) as service, coord.connect(service.endpoint) as client:
         token = run_coord("discovery", "new", "--v3", "--endpoints", service.endpoint)
+
         client.auth.add_user("root", "secret")
         client.auth.grant_role("root", "root")
         client.auth.enable()
+
         flags = [f"--discovery-token={token}", f"--discovery-endpoints=127.0.0.1:1,{service.target}"]
         check_fails(four[0], "authentication failed", *flags, "--discovery-user=root:wrong")
         start(*four, flags=[*flags, "--discovery-user=root", "--discovery-password=secret"])
@@ -94,16 +102,17 @@ def test_those_who_registered_first_are_the_founders():
     with running("bundled") as service, coord.connect(service.endpoint) as client:
         url = run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
         client.put("/_etcd/registry/t/_config/size", "2")
+
+        # Three servers register for two places, in both versions of the protocol.
         for member in "cba":
             keys(service, "PUT", f"{url.partition('/v2/keys')[2]}/{member}", value=f"m=http://{member}:1")
             client.put(f"/_etcd/registry/t/members/{member}", f"m=http://{member}:1")
+
         v3 = ["--discovery-token=t", "--discovery-endpoints", service.endpoint]
         login = ["--discovery-user=root", "--discovery-password=secret"]  # the service has no users
         for flags in (["--discovery", url], v3, [*v3, *login]):
-            assert asyncio.run(find_founders(configure([*flags, "--proxy=on"], {}))) == [
-                ("http://c:1",),
-                ("http://b:1",),
-            ]
+            config = configure([*flags, "--proxy=on"], {})
+            assert asyncio.run(find_founders(config)) == [("http://c:1",), ("http://b:1",)]
 
 
 @contextmanager
@@ -131,8 +140,10 @@ def test_by_srv_records(four):
     records = [f"0 0 {server.ports[1].number} localhost." for server in four[:3]]
     with dns_server("_etcd-server-shop._tcp.example.com.", records) as resolver:
         flags = ["--discovery-srv=example.com", "--discovery-srv-name=shop", f"--discovery-srv-resolver={resolver}"]
+
         secure = four[0].peer_url.replace("http", "https")
         check_fails(four[0], "has a different scheme", *flags, f"--initial-advertise-peer-urls={secure}")
+
         start(*four, flags=flags)
     check_three_members_and_a_proxy(four)
 
@@ -143,14 +154,18 @@ def test_mistakes_are_reported_and_add_no_member(four):
     with running("bundled") as service:
         flag = "--discovery=" + run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
         check_fails(first, "size key not found", f"{flag}x")
+
         first.start(flags=[flag])
         until(lambda: "1 of 2 members have registered" in first.log(), "it reports what it waits for")
         first.stop()
         check_fails(first, "found duplicate id", flag, "--name=other")
+
         start(first, second, flags=[flag])
         check_fails(surplus, "cluster is full", flag, "--discovery-fallback=exit")
+
         second.kill()
         check_fails(second, "belongs to a member", flag, "--proxy=on")
+
         second.lose_data()
         second.start(flags=[flag], wait=False)
         until(lambda: "has not admitted this member" in second.log(), "it to wait for a quorum instead of founding")
@@ -181,25 +196,35 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
         initial = f"--initial-cluster=default={old.peer_url}"
         start(proxy, flags=["--proxy=on", initial, "--proxy-refresh-interval=100"])
         assert Call(proxy, "POST", "/v3/maintenance/status", "{}").answer().status == 404
+
+        # Replace the only member.
         old_id = get(proxy, "/v2/stats/self").json["id"]
         body = json.dumps({"peerURLs": [new.peer_url]})
         headers = {"Content-Type": "application/json"}
         assert Call(proxy, "POST", "/v2/members", body, headers).answer().status == 201
         start(new, flags=["--name=new", f"{initial},new={new.peer_url}", "--initial-cluster-state=existing"])
         until(lambda: new.endpoint in endpoints(proxy), "the proxy knows the new member")
+
         assert Call(proxy, "DELETE", f"/v2/members/{old_id}").answer().status == 204
         until(lambda: endpoints(proxy) == [new.endpoint], "the proxy forgets the old member")
+
+    # After a restart, the proxy knows the new member, although its flags name only the old one.
     proxy.stop()
     start(proxy, flags=["--proxy=readonly", initial, "--proxy-refresh-interval=100"])
     assert [keys(proxy, method, "/a").status for method in ("PUT", "GET")] == [501, 404]
     assert Call(proxy, "GET", "/v2/keys", "", {"Host": "rebound.example"}).answer().status == 421
+
     with closing(Call(proxy, "GET", "/v2/keys/a?wait=true")):
         assert get(new, "/v2/stats/store").json["watchers"] == 1
     until(lambda: not get(new, "/v2/stats/store").json["watchers"], "the watcher ends with its client")
+
     new.kill()
     assert keys(proxy, "GET", "/a").status == 502
+
+    # A member that advertises the proxy's own URL would cause a loop.
     start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint}"])
     until(lambda: keys(proxy, "GET", "/a").status == 508, "the proxy refuses its own request")
+
     new.stop()
     start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint},{new.endpoint}"])
     until(lambda: len(endpoints(proxy)) == 2, "the proxy knows both URLs")
@@ -216,17 +241,23 @@ def test_the_proxy_avoids_failed_members_and_never_repeats_a_write(four):
     with running_cluster("bundled") as members:
         start(proxy, flags=["--proxy=on", f"--initial-cluster=m0={members[0].peer_url}"])
         until(lambda: len(endpoints(proxy)) == 3, "the proxy knows all members")
+
+        # A write to a member that hangs and then dies is not sent to another one.
         hanging = chosen()
         waiter = Call(proxy, "GET", "/v2/keys/a?wait=true")
         hanging.pause()
         write = in_thread(lambda: keys(proxy, "POST", "/jobs"))
+
         until(lambda: chosen() is not hanging, "the health check finds the member that hangs")
         with pytest.raises((IncompleteRead, ConnectionError)):
             waiter.answer()
         hanging.kill()
         assert "may have been applied" in write().body
+
+        # A write that could not be sent at all goes to another member.
         hanging.start()
         chosen().kill()
         leader_of(members)
+
         assert keys(proxy, "POST", "/jobs").status == 201
         assert len(keys(proxy, "GET", "/jobs", quorum="true").node["nodes"]) == 1

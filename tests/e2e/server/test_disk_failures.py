@@ -34,6 +34,7 @@ def refused_for_space(life: Life) -> bool:
 
 
 def campaign(path: Path, *options: str, replay: bool = True) -> Campaign:
+    """Return a runner for a server under load that checks its data after each run."""
     return Campaign(path / "data", list(options), {}, replay=replay, seed=1)
 
 
@@ -41,10 +42,12 @@ def campaign(path: Path, *options: str, replay: bool = True) -> Campaign:
 def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_path: Path, fault: str) -> None:
     run = campaign(tmp_path)
     life = run.start(COORD_FILES_FAULT=fault).wait()
+
     assert life.status == 1
     assert "writing the log" in life.fatal
     assert "Pending writes are not acknowledged" in life.errors
     assert len(life.acknowledged) > 10
+
     run.check(life)
     # Data that was written but failed to sync may or may not survive; acknowledged data must.
     run.finish()
@@ -53,6 +56,7 @@ def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_
 @pytest.mark.parametrize("fault", ["fdatasync:2:EIO", "fdatasync:3:EIO"], ids=["first-entry", "publication"])
 def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: Path, fault: str) -> None:
     words = ["--data-dir", str(tmp_path / "data"), "--listen-client-urls", f"unix://{tmp_path}/s"]
+
     ended = subprocess.run(
         [sys.executable, "-c", FAILING_SERVER, fault, *words, "--advertise-client-urls", "http://127.0.0.1:2379"],
         cwd=ROOT,
@@ -61,6 +65,7 @@ def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: 
         timeout=60,
         check=False,
     )
+
     assert ended.returncode == 1
     assert "Traceback" not in ended.stderr
     [line] = [line for line in ended.stderr.splitlines() if "failed to start etcd" in line]
@@ -73,6 +78,7 @@ def test_a_full_disk_under_the_log_refuses_writes_and_raises_the_alarm(tmp_path:
     child = run.start(COORD_FILES_FAULT="preallocate:5+:ENOSPC")
     assert child.wait_until(refused_for_space), child.kill().errors
     run.check(child.kill())
+
     again = run.start("--once").wait()
     assert again.recovered is not None
     assert again.recovered["alarms"] == [NOSPACE]
@@ -109,6 +115,7 @@ def test_a_disk_that_really_fills_up(small_disk: Path) -> None:
     child = run.start()
     assert child.wait_until(refused_for_space), child.kill().errors
     run.check(child.kill())
+
     subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
     again = run.start("--once").wait()
     assert again.recovered is not None
@@ -129,6 +136,7 @@ def test_a_full_disk_does_not_kill_a_process_that_creates_a_database(small_disk:
     """A member does this to receive a snapshot."""
     with pytest.raises(OSError, match="No space"):
         (small_disk / "other").write_bytes(bytes(13 << 20))
+
     command = [sys.executable, "-c", OPEN_DATABASE, str(small_disk)]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == 1

@@ -41,9 +41,11 @@ PURGED_LOG = ["--snapshot-count", "60", "--mark-bytes", str(100 << 10), "--segme
 
 
 def survive(campaign: Campaign, kills: int) -> None:
+    """Kill the server `kills` times, checking its data after each restart."""
     for _ in range(kills):
         campaign.kill_once()
     campaign.finish()
+
     assert campaign.acknowledged > 10 * kills, "hardly anything was acknowledged: this proved nothing"
     assert campaign.checker.checked >= kills // 2
 
@@ -51,9 +53,12 @@ def survive(campaign: Campaign, kills: int) -> None:
 @pytest.mark.parametrize("mode", ["real", "lossy", "torn"])
 def test_nothing_acknowledged_is_lost_and_the_state_is_what_the_log_says(tmp_path: Path, mode: str) -> None:
     print(f"seed {SEED}")
-    environment = {"real": {}, "lossy": {"COORD_FILES": "lossy"}}.get(mode)
-    if environment is None:
-        environment = {"COORD_FILES": "lossy", "COORD_FILES_TORN": str(SEED)}
+    environment = {
+        "real": {},
+        "lossy": {"COORD_FILES": "lossy"},
+        "torn": {"COORD_FILES": "lossy", "COORD_FILES_TORN": str(SEED)},
+    }[mode]
+
     campaign = Campaign(tmp_path / "data", WHOLE_LOG, environment, replay=True, seed=SEED)
     survive(campaign, KILLS)
     print(f"{campaign.acknowledged} acknowledged, {campaign.torn} torn writes repaired")
@@ -113,14 +118,18 @@ def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_
                 leader = leader_of(members)
                 enough = len(acknowledged) + chance.randrange(50, 300)
                 until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called immediately
+
+                # Kill the leader alone, a majority and all members, in turn.
                 victims = [leader, *(member for member in members if member is not leader)][: 1 + kill % 3]
                 for member in victims:
                     member.signal(signal.SIGKILL)
                 for member in victims:
                     member.kill()
                     member.start(wait=False)
+
                 for member in victims:
                     member.wait_ready()
+
         with Client(leader_of(members).endpoint, timeout=60) as client:
             assert not set(acknowledged) - {item.key for item in client.range("key/", prefix=True).items}
         assert len(hashes(members)) == 1

@@ -44,13 +44,16 @@ def test_put_with_every_flag(ctl: Etcdctl, name: str) -> None:
     key = name + "k"
     assert ctl("put", key, "1", "--prev-kv") == "OK\n"
     assert ctl("put", key, "2", "--prev-kv") == f"OK\n{key}\n1\n"
+
     lease = ctl.grant(60)
     assert ctl("put", key, "3", f"--lease={lease}") == "OK\n"
     assert ctl("put", key, "--ignore-value", "--lease=0") == "OK\n"
     assert ctl("get", key, "--print-value-only") == "3\n"
+
     assert ctl("put", key, "4", f"--lease={lease}") == "OK\n"
     assert ctl("put", key, "5", "--ignore-lease") == "OK\n"
     assert ctl("lease", "timetolive", lease, "--keys").endswith(f"attached keys([{key}])\n")
+
     assert ctl("put", key, stdin="from stdin") == "OK\n"
     assert ctl("get", key, "--print-value-only") == "from stdin\n"
 
@@ -73,18 +76,22 @@ def test_get_with_every_flag(ctl: Etcdctl, name: str) -> None:
     assert keys("--sort-by=CREATE", "--order=DESCEND") == "cba"
     assert keys("--sort-by=VERSION", "--order=DESCEND", "--limit=1") == "b"
     assert keys("--consistency=s") == "abc"
+
     assert ctl("get", name + "b", f"--rev={first}", "--print-value-only") == "1\n"
     assert ctl("get", name + "b", "--from-key", "--limit=1", "--print-value-only") == "9\n"
     assert ctl("get", name + "a", name + "c", "--print-value-only") == "3\n9\n"
+
     assert "etcdserver: mvcc: required revision is a future revision" in ctl("get", name, "--rev=999999999", code=1)
 
 
 def test_get_as_json_and_fields(ctl: Etcdctl, name: str) -> None:
     ctl("put", name + "a", "1")
+
     found = json.loads(ctl("get", name + "a", "-w", "json"))
     assert found["count"] == 1
     assert found["kvs"][0]["version"] == 1
     assert {"cluster_id", "member_id", "revision", "raft_term"} <= set(found["header"])
+
     fields = ctl("get", name + "a", "-w", "fields")
     assert f'"Key" : "{name}a"' in fields
     assert '"Count" : 1' in fields
@@ -93,8 +100,11 @@ def test_get_as_json_and_fields(ctl: Etcdctl, name: str) -> None:
 def test_del_with_every_flag(ctl: Etcdctl, name: str) -> None:
     for key in "abcd":
         ctl("put", name + key, key)
+
     assert ctl("del", name + "a", "--prev-kv") == f"1\n{name}a\na\n"
+
     assert ctl("del", name + "b", name + "d") == "2\n"
+
     ctl("put", name + "e", "e")
     assert ctl("del", name, "--prefix") == "2\n"
 
@@ -104,9 +114,11 @@ def test_del_with_every_flag(ctl: Etcdctl, name: str) -> None:
 
 def test_txn_takes_the_branch_its_comparisons_say(ctl: Etcdctl, name: str) -> None:
     ctl("put", name + "a", "1")
+
     script = f'value("{name}a") = "1"\nversion("{name}a") > "0"\n\nput {name}b 2\nget {name}a\n\nput {name}b 3\n\n'
     assert ctl("txn", stdin=script) == f"SUCCESS\n\nOK\n\n{name}a\n1\n"
     assert ctl("get", name + "b", "--print-value-only") == "2\n"
+
     script = f'create("{name}a") = "0"\n\nput {name}b 4\n\ndel {name}a\nget {name}b\n\n'
     assert ctl("txn", stdin=script) == f"FAILURE\n\n1\n\n{name}b\n2\n"
 
@@ -119,6 +131,7 @@ def test_watch_prints_changes_immediately(ctl: Etcdctl, name: str) -> None:
     ctl("put", name + "a", "1")
     ctl("put", name + "a", "2")
     ctl("del", name + "a")
+
     assert watching.wait_lines(13) == [
         "PUT", f"{name}a", "1",
         "PUT", f"{name}a", "1", f"{name}a", "2",
@@ -131,6 +144,7 @@ def test_watch_as_a_dialogue_with_progress(ctl: Etcdctl, name: str) -> None:
     watching.say(f"watch {name}a --rev={ctl.revision() + 1}")
     ctl("put", name + "a", "1")
     assert watching.wait_lines(3) == ["PUT", f"{name}a", "1"]
+
     watching.say("progress")
     assert watching.wait_lines(4)[3] == f"progress notify: {ctl.revision()}"
 
@@ -141,15 +155,19 @@ def test_watch_as_a_dialogue_with_progress(ctl: Etcdctl, name: str) -> None:
 def test_a_lease_from_grant_to_revoke(ctl: Etcdctl, name: str) -> None:
     lease = ctl.grant(100)
     assert lease in ctl("lease", "list").split()
+
     ctl("put", name + "a", "1", f"--lease={lease}")
     reported = ctl("lease", "timetolive", lease, "--keys")
     assert re.fullmatch(
         rf"lease {lease} granted with TTL\(100s\), remaining\((99|98)s\), attached keys\(\[{name}a\]\)\n", reported
     )
+
     assert ctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(100)\n"
+
     assert ctl("lease", "revoke", lease) == f"lease {lease} revoked\n"
     assert ctl("get", name + "a") == ""
     assert ctl("lease", "timetolive", lease) == f"lease {lease} already expired\n"
+
     assert "etcdserver: requested lease not found" in ctl("lease", "keep-alive", "--once", lease, code=2)
     assert "etcdserver: requested lease not found" in ctl("lease", "revoke", lease, code=1)
 
@@ -161,14 +179,17 @@ def test_a_lock_waits_for_its_turn(ctl: Etcdctl, name: str) -> None:
     first = ctl.start("lock", name + "lock")
     held = first.wait_lines(1)[0]
     assert held.startswith(name + "lock/")
+
     second = ctl.start("lock", name + "lock")
     until = time.monotonic() + SECONDS
     while len(ctl("get", name + "lock", "--prefix", "--keys-only").split()) < 2:
         assert time.monotonic() < until
         time.sleep(0.05)
     assert second.lines == []
+
     first.end()
     assert second.wait_lines(1)[0] != held
+
     second.end()
     assert ctl("get", name + "lock", "--prefix") == ""
 
@@ -182,7 +203,9 @@ def test_an_election_and_its_observer(ctl: Etcdctl, name: str) -> None:
     assert leading.wait_lines(2)[1] == "alice"
     observing = ctl.start("elect", "-l", name + "e")
     assert observing.wait_lines(2)[1] == "alice"
+
     following = ctl.start("elect", name + "e", "bob")
+
     leading.end()
     assert following.wait_lines(2)[1] == "bob"
     assert observing.wait_lines(4)[3] == "bob"
@@ -194,6 +217,7 @@ def test_an_election_and_its_observer(ctl: Etcdctl, name: str) -> None:
 def test_endpoint_health_and_status(ctl: Etcdctl, server_kind: str) -> None:
     health = json.loads(ctl("endpoint", "health", "-w", "json"))
     assert health[0]["health"] is True
+
     status = json.loads(ctl("endpoint", "status", "-w", "json"))[0]["Status"]
     assert status["leader"] == status["header"]["member_id"]
     assert status["version"].startswith("3.")
@@ -218,8 +242,10 @@ def test_alarms(fresh: Etcdctl) -> None:
 def test_compaction(fresh: Etcdctl, flags: list[str]) -> None:
     for number in range(5):
         fresh("put", "a", str(number))
+
     assert fresh("compaction", "4", *flags) == "compacted revision 4\n"
     assert "etcdserver: mvcc: required revision has been compacted" in fresh("get", "a", "--rev=3", code=1)
     assert fresh("get", "a", "--rev=4", "--print-value-only") == "2\n"
+
     assert "etcdserver: mvcc: required revision has been compacted" in fresh("compaction", "4", code=1)
     assert "etcdserver: mvcc: required revision is a future revision" in fresh("compaction", "99", code=1)

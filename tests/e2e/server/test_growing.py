@@ -36,11 +36,12 @@ def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
 
     reported: list[str] = []
     until(added, f"{name} to be added", 60)
+
     flags: dict[str, str] = dict(re.findall(r'^ETCD_([A-Z_]+)="(.*)"$', reported[-1], re.MULTILINE))
     assert set(flags) == {"NAME", "INITIAL_CLUSTER", "INITIAL_ADVERTISE_PEER_URLS", "INITIAL_CLUSTER_STATE"}
-    server.start(
-        flags=[*FAST, *(f"--{key.lower().replace('_', '-')}={value}" for key, value in flags.items())], wait=False
-    )
+
+    options = [f"--{key.lower().replace('_', '-')}={value}" for key, value in flags.items()]
+    server.start(flags=[*FAST, *options], wait=False)
     server.wait_ready()
 
 
@@ -53,8 +54,10 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
     ):
         members = [first, second, third]
         endpoints = ",".join(member.endpoint for member in members)
+
         first.start(flags=[*FAST, "--name=first"])
         assert "--initial-cluster" not in shlex.join(first.flags)
+
         recorders = [Recorder(endpoints, f"grown/{number % 2}", number) for number in range(4)]
         keeping = Keeping(endpoints)
         try:
@@ -62,18 +65,22 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
             grow(ctl, "second", second)
             grow(ctl, "third", third)
             until(lambda: ctl("member", "list").count("started") == 3, "all to say their names")
+
             leader = leader_of(members)
             leader.kill()
             died = time.monotonic()
             until(lambda: min(each.last_success for each in recorders) > died, "writes to go on", 30)
+
             leader.start(wait=False)
             leader.wait_ready()
         finally:
             keeping.stop()
             calls = [call for recorder in recorders for call in recorder.stop()]
+
         print(f"calls {len(calls)}, keys kept {len(keeping.acknowledged)}")
         for key in {call.key for call in calls}:
             assert is_linearizable([call for call in calls if call.key == key])
+
         for member in members:
             with Client(member.endpoint, timeout=20) as client:
                 found = {item.key.decode() for item in client.range("kept/", prefix=True).items}
@@ -85,13 +92,16 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
     with ServerProcess("bundled", peers=True) as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=first"])
         member = ("--endpoints", first.endpoint, "--command-timeout", "2", "member")
+
         with Client(first.endpoint, timeout=10) as client:
+            # A member that never starts remains a learner, so writes continue.
             with coord(*member, "add", "http://127.0.0.1:1") as mistyped:
                 mistyped.wait_for("waiting until it has caught up")
                 client.put("goes/on", "x")
             [wrong] = [each for each in client.members() if each.learner]
             with coord(*member, "remove", f"{wrong.id:x}") as removed:
                 assert removed.wait_for_exit() == 0, removed.text
+
             with coord(*member, "add", second.peer_url) as added:
                 added.wait_for("waiting until it has caught up")
                 [flags] = re.findall("start it with (.*)", added.stdout.text)
@@ -99,6 +109,8 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
                 assert added.wait_for_exit() == 0, added.text
             members = client.members()
             assert [each.learner for each in members] == [False, False]
+
+        # Without a majority, the command points to the recovery.
         second.kill()
         with coord(*member, "remove", f"{members[0].id:x}") as refused:
             assert refused.wait_for_exit() == 1

@@ -38,6 +38,7 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
     with running_cluster("bundled", flags=FLAGS) as members, Client(endpoints(members), timeout=20) as client:
         lease = client.lease.grant(TTL).id
         until(lambda: remaining(members, lease) <= TTL - USED, "some of the lease to pass", 30)
+
         first = leader_of(members)
         first.kill()
         rest = [member for member in members if member is not first]
@@ -58,8 +59,10 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
         with Client(follower.endpoint, timeout=20) as asked:
             sent = time.monotonic()
             assert asked.lease.keep_alive_once(lease).ttl == TTL
+
         second = leader_of(members)
         second.kill()
         rest = [member for member in members if member is not second]
+
         left = remaining(rest, lease)
         assert left >= TTL - (time.monotonic() - sent) - 1, "the lease is shorter than its last renewal promised"

@@ -38,9 +38,12 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ServerPro
 def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
     with coord.connect(members[0].endpoint) as client:
         client.put("key", "value")
+
     measured = re.compile(r"^etcd_network_peer_round_trip_time_seconds_count\{To=\S+ [1-9]", re.M)
     until(lambda: measured.search(fetch(members[0].target, "/metrics")[1]), "a round trip is measured")
     page = fetch(members[0].target, "/metrics")[1]
+
+    # Each metric in a rule exists, and has the labels that the rule uses.
     for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]:
         labels = set(re.findall(r"\$labels\.(\w+)", str(rule)) + re.findall(r'(\w+)[=!]~?=?"', rule["expr"]))
         for name in set(re.findall(r"(\w+)\{", rule["expr"])) - {"up"}:
@@ -52,7 +55,9 @@ def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
 def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess]) -> None:
     if shutil.which("promtool") is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no promtool: apt-get install prometheus")
+
     subprocess.run(["promtool", "check", "rules", ALERTS], check=True, timeout=60)
+
     page = fetch(members[0].target, "/metrics")[1]
     done = subprocess.run(["promtool", "check", "metrics"], input=page, text=True, timeout=60, check=False)
     assert done.returncode in (0, 3)  # 3 means style warnings, which etcd's metric names cause
@@ -62,14 +67,18 @@ def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: 
     first, second = members
     for member in members:
         member.kill()
+
     with closing(Port()) as port, ThreadPoolExecutor() as threads:
         metrics = f"127.0.0.1:{port.number}"
         first.start(flags=[*first.flags, f"--listen-metrics-urls=http://{metrics}"], wait=False)
         until(lambda: fetch(metrics, "/livez")[0] == 200, "the member is alive")
+
+        # An HTTP read and a gRPC connection wait for as long as there is no quorum.
         read = threads.submit(fetch, first.target, "/v3/kv/range", '{"key": "AA==", "serializable": true}')
         with socket.create_connection(("127.0.0.1", first.ports[0].number), timeout=30) as grpc:
             grpc.sendall(PREFACE)
             settings = threads.submit(grpc.recv, 100)
+
             expected = {
                 "/livez": 200,
                 "/health?serializable=true": 200,
@@ -82,6 +91,7 @@ def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: 
             assert "\netcd_server_has_leader 0\n" in fetch(metrics, "/metrics")[1]
             assert read.done() is False
             assert settings.done() is False
+
             second.start()
             assert read.result()[0] == 200
             assert settings.result()[3] == SETTINGS

@@ -36,14 +36,17 @@ with coord.connect(sys.argv[1], timeout=60) as client:
 
 
 def records(containers: Iterable[Container]) -> list[dict[str, Any]]:
+    """Return the JSON lines that the containers have printed so far."""
     return [json.loads(line) for each in containers for _, line in each.lines[:] if line.startswith("{")]
 
 
 def between(left: Iterable[Container], right: Iterable[Container]) -> list[tuple[Container, Container]]:
+    """Return the routes between two groups, in both directions."""
     return [route for a, b in product(left, right) for route in ((a, b), (b, a))]
 
 
 def dropping(routes: Iterable[tuple[Container, Container]]) -> AbstractContextManager[object]:
+    """Drop the packets on these routes until the returned context exits."""
     with ExitStack() as stack:
         for source, target in routes:
             stack.enter_context(source.dropping_packets_to(target))
@@ -57,6 +60,7 @@ class Site:
         self.host = host
         self.members = [self._start_member(name) for name in NAMES]
         self.wait_until_ready()
+
         program = [sys.executable, "-m", "tests.e2e.support.partition_child"]
         self.apps = {
             f"a{number}": host.start(f"a{number}", [*program, f"a{number}", ENDPOINTS, f"{name}:2379"], {}, {}, USER)
@@ -79,14 +83,20 @@ class Site:
         until(lambda: all(self.host.succeeds(*curl, url) for url in urls), "all members are ready", PATIENCE)
 
     def events(self, what: str, kind: str | None = None) -> list[SimpleNamespace]:
+        """Return the applications' events of one type, oldest first."""
         found = [each for each in records(self.apps.values()) if (each["what"], each.get("kind")) == (what, kind)]
         return [SimpleNamespace(**each) for each in sorted(found, key=lambda each: each["at"])]
 
     def roles(self) -> list[Container]:
         """Return the members, starting with the leader."""
-        return sorted(self.members, key=lambda m: -max([0, *(r["term"] for r in records([m]) if r.get("is_leader"))]))
+
+        def last_term_as_leader(member: Container) -> int:
+            return max([0, *(record["term"] for record in records([member]) if record.get("is_leader"))])
+
+        return sorted(self.members, key=last_term_as_leader, reverse=True)
 
     def wait_for_writes(self) -> None:
+        """Wait for a new write under the lock, and for one by the leader of the election."""
         since = time.monotonic()
         for kind in KINDS:
             until(lambda: any(e.at > since for e in self.events("wrote", kind)), f"the {kind} works", PATIENCE)  # noqa: B023 - called immediately
@@ -128,12 +138,15 @@ FAULTS = (leader_cut_off, leader_and_owner_cut_off, leader_hears_nothing, one_li
 
 
 def check_ownership(site: Site, kind: str, stored: list[list[int]]) -> None:
+    """Check the fencing tokens of the owners, and the pairs of token and value that they have `stored`."""
     fences = [event.fence for event in site.events("owns", kind)]
     assert len(set(fences)) > 1
     assert fences == sorted(fences), f"the {kind} had two owners"
+
     for (fence, value), (next_fence, next_value) in pairwise(stored):
         assert fence <= next_fence, "a write with an old token was applied"
         assert fence == next_fence or next_value == value + 1, "an owner missed its predecessor's write"
+
     lost = [event for event in site.events("wrote", kind) if [event.fence, event.value] not in stored]
     assert not lost
 
@@ -156,18 +169,23 @@ def test_the_majority_keeps_working_and_no_guarantee_is_broken(tmp_path: Path) -
     with Host(tmp_path) as host:
         site = Site(host)
         site.wait_for_writes()
+
         for fault in FAULTS:
             print(fault.__name__)
             fault(site)
             site.wait_until_ready()
             site.wait_for_writes()
+
         check_queue(site)
+
         for app in site.apps.values():
             app.kill()
             app.wait_for_exit()
+
         dump = site.members[0].run(sys.executable, "-c", DUMP, ENDPOINTS, *KINDS)
         assert dump.returncode == 0, dump.stderr
         stored, differences = json.loads(dump.stdout)
+
         assert not differences
         assert not site.events("crashed")
         for kind in KINDS:

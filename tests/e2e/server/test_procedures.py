@@ -47,6 +47,8 @@ def documented(page: str, heading: str) -> list[str]:
 
 
 class Machine(ServerProcess):
+    """A server with a directory of its own, in which the commands of the guides run."""
+
     def __init__(self, name: str) -> None:
         super().__init__("bundled", peers=True, flags=[*FAST, f"--name={name}"])
         self.name = name
@@ -58,6 +60,7 @@ class Machine(ServerProcess):
         return super().start(flags=flags, wait=wait)
 
     def shell(self, command: str, status: int = 0) -> str:
+        """Run a command on this machine, check its exit status, and return its output."""
         ended = subprocess.run(
             ["sh", "-c", command.replace(VOLUME, f"{self.home}{VOLUME}")],
             cwd=self.home,
@@ -75,6 +78,7 @@ class Machine(ServerProcess):
         until(lambda: text in self.log()[self._logged_before :], f"{self.name} to log {text!r}", PATIENCE)
 
     def exits(self, text: str) -> None:
+        """Start the server, and wait until it has exited with this message."""
         self.start(wait=False)
         until(lambda: not self.running, f"{self.name} to exit", PATIENCE)
         self.logs(text)
@@ -120,6 +124,7 @@ def losing_nothing(machines: list[Machine]) -> Iterator[None]:
             yield
         finally:
             keeping.stop()
+
         held.check()
         assert [each.learner for each in client.members()] == [False] * len(machines)
         assert [item.create_revision for item in client.range("held/", prefix=True).items] == [held.fence]
@@ -135,6 +140,8 @@ def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
             machine.kill()
             machine.shell(move_aside)
             machine.start()
+
+    # With its old data, a replaced member does not start.
     last = three[-1]
     last.stop()
     last.shell(f"mv {DATA_DIR} {DATA_DIR}.new; mv {DATA_DIR}.old {DATA_DIR}")
@@ -144,6 +151,8 @@ def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
 def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: list[Machine]) -> None:
     first, _, old = three
     new = machines[3]
+
+    # The data moves to another machine, whose log gives the command that updates its address.
     old.stop()
     new.data_dir = old.data_dir
     new.flags = old.flags
@@ -151,9 +160,11 @@ def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: li
     [update] = re.findall(r"coord member update \w+ --peer-urls=\S+\d", new.log())
     first.shell(update)
     new.wait_ready(PATIENCE)
+
     new.kill()
     new.lose_data()
     new.exits("put its new peer URL into --initial-cluster")
+
     new.flags = [flag.replace(old.peer_url, new.peer_url) for flag in old.flags]
     with new.start().connect() as client:
         assert [each.learner for each in client.members()] == [False] * 3
@@ -164,10 +175,12 @@ def test_one_member_grows_to_five(machines: list[Machine]) -> None:
     assert {"--join", DATA_DIR} < set(shlex.split(command))
     first, *others = machines
     first.start()
+
     with losing_nothing(machines):
         for machine in others:
             machine.flags.append(f"--join={first.peer_url}")
         start(others)
+
         first.logs("add --join to its flags")
         first.kill()
         first.lose_data()
@@ -180,13 +193,18 @@ def test_who_is_not_admitted(machines: list[Machine]) -> None:
     second.flags.append(f"--join={first.peer_url}")
     namesake.flags = [f"--join={first.peer_url}", "--name=a"]
     namesake.exits('has a member named \\"a\\"')
+
     with first.connect() as client, second.start().connect() as other:
+        # A removed member returns only when it is added again.
         retry_until_accepted(lambda: client.maintenance.remove_member(other.status().header.member_id))
         until(lambda: not second.running, "the removed member to stop", PATIENCE)
+
         second.lose_data()
         second.start(wait=False).logs("was removed. To let it return")
         first.shell(f"coord member add {second.peer_url}")
         second.wait_ready()
+
+        # With authentication, joining needs a peer certificate.
         client.auth.add_user("root", "secret")
         client.auth.grant_role("root", "root")
         client.auth.enable()
@@ -196,16 +214,19 @@ def test_who_is_not_admitted(machines: list[Machine]) -> None:
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
     move_aside, restore = documented("backups.md", "Restore a snapshot")
     first, second, forgotten = three
+
     with second.connect() as client:
         saved = client.put("key", "saved").revision
         first.shell("coord snapshot save backup.db")
         client.put("key", "lost")
+
         for machine in three:
             machine.kill()
         assert "not empty" in first.shell(restore, status=1)
         for machine in (first, second):
             machine.shell(move_aside)
 
+        # An empty member waits for the others, and says which.
         first.start(wait=False).logs("no response from")
         probes = [requests.get(f"{first.endpoint}/{page}", timeout=PATIENCE) for page in ("livez", "readyz")]
         assert [each.status_code for each in probes] == [200, 503]
@@ -213,18 +234,22 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
         first.stop()
         assert "must list this member" in first.shell(restore)  # the directory has no data yet
 
+        # The restored member does not start while a member of the old cluster runs.
         forgotten.start(wait=False).logs("no leader found yet")
         first.exits("belongs to the running cluster")
         forgotten.kill()
         forgotten.shell(move_aside)
+
         began = time.time()
         start(three)
+
         with pytest.raises(ClusterReset):
             client.get("key")
         assert client.range("key").items[0].value == b"saved"
         assert client.put("key", "new").revision > began * 1e6
         with pytest.raises(Compacted):
             client.get("key", revision=saved)
+
     assert len(hashes(three)) == 1
 
 
@@ -232,6 +257,7 @@ def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]
     machine = machines[0]
     machine.peers = False
     machine.start().stop()
+
     for wrong in (machine.data_dir.parent, machine.data_dir / "data"):
         machine.data_dir = wrong
         machine.exits(f"{wrong} is empty, but")
@@ -243,10 +269,13 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     with survivor.connect() as client:
         client.put("key", "acknowledged")
         before = client.status().header
+
     for machine in three:
         machine.kill()
     for machine in three[1:]:
         machine.lose_data()
+
+    # Alone, the survivor can only list the members.
     survivor.start(wait=False).logs("starting an etcd server")
     shown = survivor.shell("coord status --command-timeout 60", status=1)
     assert re.search(rf"{survivor.target} .* none .*coord recover", shown, re.S)
@@ -254,15 +283,20 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
         assert len(client.members(serializable=True)) == 3
         with pytest.raises((CallTimeout, Unavailable)):  # it may be far behind
             client.get("key", serializable=True, timeout=0.2)
+
+    # The recovery needs a stopped server and a confirmation.
     assert "in use" in survivor.shell(recover, status=1)
     survivor.kill()
     assert re.search(r"term \d+, index \d+.*--yes", survivor.shell(recover, status=2), re.S)
+
+    # It keeps other files, and a copy of the old data.
     backup = survivor.data_dir / "recovered" / "backup.db"
     backup.parent.mkdir()
     backup.touch()
     survivor.shell(f"{recover} --yes")
     assert backup.exists()
     assert list(survivor.data_dir.glob("member.before-*/wal/*.wal"))
+
     start(three)
     with three[1].connect() as client:
         found = client.range("key")
@@ -276,11 +310,14 @@ def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
     machine.peers = False
     machine.flags.append(f"--wal-dir={machine.home}/wal")
     plain = machine.flags
+
     clusters = []
     for number, forced in enumerate((True, True, False, True, True)):
         with machine.start(flags=[*plain, f"--force-new-cluster={forced}"]).connect() as client:
             clusters.append(client.put(f"key/{number}", "x").header.cluster_id)
             assert len(client.range("key/", prefix=True).items) == number + 1
         machine.kill()
+
+    # The cluster gets a new ID only on a start with the flag that follows one without it.
     assert [clusters.index(each) for each in clusters] == [0, 0, 0, 3, 3]
     assert "the previous start had it too; remove it. For a lost quorum, use `coord recover`" in machine.log()

@@ -50,6 +50,7 @@ def lines_of(text: str) -> list[dict[str, Any]]:
 
 
 def call(target: str, method: methods.Method, request: Any, **settings: Any) -> Any:
+    """Send one request on a new grpcio channel, and return the response."""
     with grpc.insecure_channel(target, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
         answer = channel.unary_unary(method.path)(request.SerializeToString(), timeout=10, **settings)
     return method.response.FromString(answer)
@@ -72,11 +73,13 @@ def test_help_is_shown_and_is_no_failure() -> None:
 
 def test_a_taken_port_ends_the_second_server_with_a_clear_error(server: ServerProcess, tmp_path: Path) -> None:
     server.start()
+
     ended = run(
         f"--data-dir={tmp_path}/d",
         f"--listen-client-urls={server.endpoint}",
         f"--advertise-client-urls={server.endpoint}",
     )
+
     assert ended.returncode == 1
     address = server.endpoint.removeprefix("http://")
     assert f"listen tcp {address}: bind: address already in use" in ended.stderr
@@ -90,9 +93,11 @@ def test_a_taken_port_ends_the_second_server_with_a_clear_error(server: ServerPr
 def test_the_lines_that_tools_wait_for_come_in_order(server: ServerProcess) -> None:
     server.start()
     assert server.stop() == -signal.SIGTERM
+
     lines = lines_of(server.log())
     for line in lines:
         assert list(line)[:4] == ["level", "ts", "caller", "msg"]
+
     messages = [line["msg"] for line in lines]
     wanted = [
         "starting an etcd server",
@@ -126,12 +131,14 @@ def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(se
         stream = channel.stream_stream(methods.WATCH.path)(forever())
         created = rpc_pb2.WatchResponse.FromString(next(stream))
         assert created.created
+
         started = time.monotonic()
         assert server.stop() == -signal.SIGTERM
         check_elapsed(started, 5.0, "stopping")
         with pytest.raises(grpc.RpcError) as ended:
             next(stream)
         done.set()
+
     assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
     assert ended.value.details() == "etcdserver: server stopped"
 
@@ -158,10 +165,12 @@ def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess)
     for thread in threads:
         thread.start()
     until(lambda: all(len(keys) > 20 for keys in acknowledged), "some writes of each")
+
     assert server.stop() == -signal.SIGTERM
     for thread in threads:
         thread.join(SECONDS)
     assert {error.code() for error in refused} == {grpc.StatusCode.UNAVAILABLE}
+
     server.start()
     found = call(server.target, methods.KV_RANGE, rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
     kept = {kv.key for kv in found.kvs}
@@ -170,10 +179,13 @@ def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess)
 
 def test_a_second_signal_ends_the_process_immediately(server: ServerProcess) -> None:
     server.start()
+
+    # While the process is paused, both signals become pending together.
     server.pause()
     server.signal(signal.SIGTERM)
     server.signal(signal.SIGINT)
     server.resume()
+
     assert server.process is not None
     assert server.process.wait(SECONDS) in (-signal.SIGTERM, -signal.SIGINT)
 
@@ -183,6 +195,7 @@ def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None
     url = f"http://127.0.0.1:{port.number}"
     read, write = os.pipe()
     argv = ["--data-dir", str(tmp_path / "d"), "--listen-client-urls", url, "--advertise-client-urls", url]
+
     with subprocess.Popen(
         [sys.executable, "-m", "coord.server", *argv, f"--ready-fd={write}"],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
@@ -194,6 +207,7 @@ def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None
         assert call(url.removeprefix("http://"), methods.STATUS, rpc_pb2.StatusRequest()).leader
         assert os.read(read, 100) == b"", "the descriptor must be closed after the notification"
         process.terminate()
+
     os.close(read)
     port.close()
 
@@ -205,9 +219,11 @@ def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) ->
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ServerProcess("bundled", env=reported) as server:
         systemd.bind(name if kind == "file" else f"\0{name}")
         systemd.settimeout(SECONDS)
+
         server.start(wait=False)
         assert systemd.recv(100) == b"READY=1"
         assert call(server.target, methods.STATUS, rpc_pb2.StatusRequest()).leader
+
         assert server.stop() == -signal.SIGTERM
         assert systemd.recv(100) == b"STOPPING=1"
 
@@ -216,11 +232,13 @@ def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, m
     monkeypatch.setenv("NOTIFY_SOCKET", f"{tmp_path}/notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"{tmp_path}/notify")
+
         with LocalCluster(tmp_path / "cluster", 1):
             pass
         local = LocalServer(tmp_path / "local")
         local.ensure(SECONDS)
         assert local.stop()
+
         with pytest.raises(BlockingIOError):
             systemd.recv(100, socket.MSG_DONTWAIT)
 
@@ -234,6 +252,7 @@ def test_a_socket_that_a_killed_server_left_is_taken_over(tmp_path: Path) -> Non
         server.start()
         server.kill()
         assert path.exists()
+
         server.start()
         assert call(f"unix:{path}", methods.STATUS, rpc_pb2.StatusRequest()).leader
 
@@ -242,6 +261,7 @@ def test_a_socket_in_use_is_not_taken_over(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with ServerProcess("bundled", client_url=f"unix://{path}") as first:
         first.start()
+
         url = f"unix://{path}"
         ended = run(f"--data-dir={tmp_path}/d", f"--listen-client-urls={url}", f"--advertise-client-urls={url}")
         assert ended.returncode == 1
@@ -267,12 +287,15 @@ def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
 
 def test_a_connection_keeps_it_there_and_so_does_a_lease(server: ServerProcess) -> None:
     server.start(flags=["--idle-stop=0.3"])
+
     with socket.create_connection(("127.0.0.1", server.ports[0].number)):
         time.sleep(1.5)
         assert server.running, "the server stopped although a client is connected"
         call(server.target, methods.LEASE_GRANT, rpc_pb2.LeaseGrantRequest(TTL=4))
+
     time.sleep(1.5)
     assert server.running, "the server stopped although it has a lease"
+
     assert server.process is not None
     assert server.process.wait(SECONDS) == 0
 
@@ -285,6 +308,7 @@ def test_a_failed_start_leaves_a_log_that_says_why(tmp_path: Path) -> None:
     with ServerProcess("bundled", data_dir=tmp_path / "file") as server:
         with pytest.raises(ServerFailed):
             server.start()
+
         assert server.process is not None
         assert server.process.returncode == 1
         assert "failed to start etcd" in server.log()

@@ -39,12 +39,14 @@ def proxy(kind: str, endpoints: str, *flags: str) -> Iterator[str]:
         with subprocesses.coord(kind, "start", "--endpoints", endpoints, "--listen-addr", address, *flags) as process:
             process.wait_for(READY[kind], PATIENCE)
             yield address
+
             process.signal(signal.SIGTERM)
             assert process.wait_for_exit() == 0, process.text
             assert not process.printed_at("Traceback"), process.text
 
 
 def watchers(server: ServerProcess) -> int:
+    """Return the number of watches on a member."""
     with urllib.request.urlopen(f"{server.endpoint}/metrics") as page:
         return int(re.findall(rb"^etcd_debugging_mvcc_watcher_total (\d+)", page.read(), re.M)[0])
 
@@ -61,17 +63,23 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
         watch = stack.enter_context(stack.enter_context(connect(address)).watch("key"))
         # The client sends no pings, so only the proxy can detect a frozen member.
         printing = ctl.start("watch", "key", "--rev=1", "--keepalive-time=1h")
+
         versions: list[int] = []
+
         for failure in (signal.SIGSTOP, signal.SIGKILL):
             until(lambda: sum(map(watchers, members)) == 2, "both watch")
             victim = max(members, key=watchers)
             victim.signal(failure)
+
             with connect(next(each for each in members if each is not victim).endpoint) as direct:
                 revision = retry_until_accepted(partial(direct.put, "key", failure.name, timeout=2)).revision
+
+            # Both watchers receive every version. etcdctl prints three lines for each.
             while len(versions) < revision - 1:
                 versions += [event.item.version for event in watch.next(timeout=PATIENCE).events]
             printing.wait_lines(3 * len(versions))
             victim.resume()
+
         assert versions == list(range(1, len(versions) + 1))
         assert printing.lines.count("PUT") == len(versions)
         assert printing.lines[-1] == "SIGKILL"
@@ -92,6 +100,7 @@ def test_more_watches_than_one_connection_to_the_member_allows() -> None:
         ExitStack() as stack,
     ):
         watches = [stack.enter_context(client.watch(f"key{number}")) for number in range(1020)]
+
         client.put("key1019", "last")
         assert watches[-1].next(timeout=PATIENCE).events[0].item.version == 1
 
@@ -107,6 +116,7 @@ def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
         lease = ctl.grant(600)
         direct.put("out", lease=int(lease, 16))
         ctl("put", "a", "1", f"--lease={lease}")
+
         assert ctl("txn", stdin='value("a") = "1"\n\nget a\n\n\n').split() == ["SUCCESS", "a", "1"]
         assert ctl("get", "", "--from-key").split() == ["a", "1"]
         assert ctl.start("watch", "", "--prefix", "--rev=1").wait_lines(3) == ["PUT", "a", "1"]
@@ -137,11 +147,15 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
         direct, one, two = (enter(connect(each)) for each in (server.endpoint, address, address))
         watches = [enter(client.watch("key")) for client in (one, two)]
         until(lambda: watchers(server) == 1, "the watches are merged")
+
+        # A serializable read comes from the cache, and misses a write that bypassed the proxy.
         assert one.get("key", serializable=True) is None
         revision = direct.put("key").revision
         assert [watch.next(timeout=PATIENCE).revision for watch in watches] == [revision, revision]
         assert two.get("key", serializable=True) is None
         assert two.get("key")
+
+        # A write through the proxy invalidates the cache.
         one.put("key")
         assert two.get("key", serializable=True)
 
@@ -149,15 +163,18 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
             one.auth.add_user(user, "secret")
         one.auth.grant_role("root", "root")
         one.auth.enable()
+
         root, guest = (enter(connect(address, user=user, password="secret")) for user in ("root", "guest"))
         assert root.get("key", serializable=True)
         watch = enter(root.watch("key"))
+
         with pytest.raises(PermissionDenied):
             guest.get("key", serializable=True)
         with pytest.raises(RequestRefused, match="user name is empty"):
             two.get("key", serializable=True)
         with pytest.raises(PermissionDenied):
             enter(guest.watch("key"))
+
         assert root.put("key").revision == watch.next(timeout=PATIENCE).revision
         assert watchers(server) == 2
 
@@ -168,6 +185,7 @@ def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_
     serving = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}"]
     nameless = authority.issue("proxy", subject="O")
     calling = [f"--cacert={authority.ca}", f"--cert={nameless[0]}", f"--key={nameless[1]}"]
+
     with (
         closing(Port()) as port,
         running("bundled", flags=serving, client_url=f"https://127.0.0.1:{port.number}", probe=False) as server,
@@ -178,6 +196,7 @@ def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_
             assert client.get("key") is None
         with connect(f"https://{address}", tls=Tls(ca=authority.ca)) as stranger, pytest.raises(CoordError):
             stranger.get("key", timeout=1)
+
     with subprocesses.coord("grpc-proxy", "start", f"--cert={cert}", f"--key={key}") as named:
         assert named.wait_for_exit(PATIENCE) == 1
         assert named.printed_at("cert has non empty Common Name")

@@ -35,13 +35,16 @@ class Secured:
         server = stack.enter_context(ServerProcess("bundled", probe=False))
         self.address = server.endpoint.removeprefix("http://")
         self.url = server.endpoint = f"https://{self.address}"
+
         cert, key = authority.issue("server")
         files = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}"]
         server.start(flags=[*files, "--client-cert-auth", "--require-auth", "--enable-v2", "--bcrypt-cost=4"])
+
         self.root = stack.enter_context(coord.connect(self.url, tls=self.tls["root"], timeout=PATIENCE))
         self.root.auth.add_role("root")
 
     def enable(self) -> None:
+        """Give both users the root role, and enable authentication."""
         for user in self.tls:
             self.root.auth.add_user(user, password="x")
             self.root.auth.grant_role(user, "root")
@@ -71,13 +74,16 @@ def test_every_api_serves_only_root(server: Secured) -> None:
     for path in (*methods.METHODS, HEALTH_CHECK):
         call = shop.unary_stream(path)(b"", timeout=PATIENCE)
         assert (call.code(), call.details()) == REFUSAL, path
+
     for path, body in (("/v2/keys/", None), ("/v2/members", None), ("/v3/maintenance/status", "{}")):
         refused = server.http("shop", path, body)
         assert refused.status == 503
         assert refused.getheader("X-Etcd-Cluster-Id") is None
         assert ROOT_ONLY.text in refused.read().decode()
         assert server.http("root", path, body).status == 200
+
     assert {server.http("shop", path).status for path in ("/health", "/readyz", "/metrics")} == {200}
+
     server.enable()
     assert shop.unary_unary(methods.STATUS.path)(b"", timeout=PATIENCE)
     assert b"user name is empty" in server.http("root", "/v3/kv/range", '{"key": "aw=="}').read()
@@ -86,6 +92,7 @@ def test_every_api_serves_only_root(server: Secured) -> None:
 def test_disabling_authentication_ends_the_streams_of_other_users(server: Secured) -> None:
     server.enable()
     watch = rpc_pb2.WatchRequest(create_request={"key": b"k"}).SerializeToString()
+
     streams = []
     for user, method in (("root", methods.WATCH), ("shop", methods.WATCH), ("shop", methods.LEASE_KEEP_ALIVE)):
         requests: queue.Queue[bytes | None] = queue.Queue()
@@ -93,9 +100,11 @@ def test_disabling_authentication_ends_the_streams_of_other_users(server: Secure
         streams.append(server.channel(user).stream_stream(method.path)(iter(requests.get, None), timeout=PATIENCE))
         server.stack.callback(requests.put, None)
         next(streams[-1])
-    v2_watch = server.http("shop", "/v2/keys/k?wait=true", Authorization="Basic c2hvcDp4")
+    v2_watch = server.http("shop", "/v2/keys/k?wait=true", Authorization="Basic c2hvcDp4")  # shop:x
+
     server.root.auth.disable()
     server.root.put("k", "secret")
+
     assert b"secret" in next(streams[0])
     assert [(each.code(), each.details()) for each in streams[1:]] == [REFUSAL, REFUSAL]
     with pytest.raises(IncompleteRead):
@@ -105,6 +114,7 @@ def test_disabling_authentication_ends_the_streams_of_other_users(server: Secure
 @pytest.mark.slow
 def test_a_client_skips_a_cluster_that_was_founded_by_accident(server: Secured) -> None:
     server.enable()
+
     accident = Secured(server.authority, server.stack)
     for _ in range(10):  # each client starts at a random endpoint
         with coord.connect(f"{accident.url},{server.url}", tls=server.tls["shop"], timeout=PATIENCE) as shop:

@@ -31,6 +31,8 @@ from tests.support.waiting import PATIENCE
 pytestmark = pytest.mark.process
 
 TIMEOUT = f"--command-timeout={PATIENCE}"
+
+# A loopback network of this process, so that parallel runs can use the same ports.
 NETWORK = f"127.{os.getpid() // 256 % 255 + 1}.{os.getpid() % 256}"
 
 
@@ -47,12 +49,15 @@ def prod(server_kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     members = [f"{name}={NETWORK}.{number}:12379" for number, name in enumerate("abc", 1)]
     options = [f"--config-dir={folder}", f"--data-dir={home}"]
     app.main(["cluster", "init", str(folder), *members, *options], standalone_mode=False)
+
     with ExitStack() as stack:
         for name in "abc":
             stack.enter_context(Subprocess(*command(server_kind), f"--config-file={folder / name / 'server.yaml'}"))
+
         root = (folder / "root").as_uri()
         with coord.connect(root, timeout=60) as client:
             client.put("outside", "secret")
+
         assert warns_of_authentication(root) == (server_kind != "etcd34")
         app.main([TIMEOUT, "cluster", "add-user", str(folder), "shop", "--prefix=shop/"], standalone_mode=False)
         assert not warns_of_authentication(root)
@@ -77,8 +82,10 @@ def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
             client.put("apples", "1")
         assert denied.value.user == "shop"
         assert denied.value.keys == ("shpo/apples",)
+
         with pytest.raises(PermissionDenied, match=r"for user shop on .*shpo/stock/"), client.lock("stock"):
             pass
+
         with pytest.raises(PermissionDenied, match="user shop on prefix shpo/a"), client.watch("a", prefix=True) as w:
             w.next(timeout=PATIENCE)
 
@@ -92,10 +99,13 @@ def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys:
         root.auth.add_role("interrupted")
         root.auth.add_user("admin")
         root.auth.grant_role("admin", "root")
+
     key = (prod / "shop/tls.key").read_bytes()
     assert add("shop", "shop/")[0] == add("interrupted", "i/")[0] == 0
+
     assert add("shop", "other/") == (2, "Error: the role shop already exists with other permissions\n")
     assert add("admin", "a/") == (2, "Error: the user admin already exists with other roles\n")
+
     assert (prod / "shop/tls.key").read_bytes() == key
     assert not (prod / "admin").exists()
 
@@ -110,8 +120,10 @@ def test_add_user_warns_of_an_overlap(prod: Path, capsys: pytest.CaptureFixture[
 def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Path, capsys, monkeypatch) -> None:
     copy = shutil.copytree(prod, tmp_path / "prod")
     add = (TIMEOUT, "cluster", "add-user", str(copy), "shop", "--prefix=shop/")
+
     monkeypatch.setenv("COORD_ENDPOINTS", "http://127.0.0.1:1")
     assert run_cli(capsys, *add)[0] == 0
+
     reachable = json.loads((prod / "root/client.json").read_text())["endpoints"][0]
     (copy / "root/client.json").write_text(json.dumps({"endpoints": ["https://127.0.0.1:1"], "namespace": ""}))
     assert run_cli(capsys, *add, f"--endpoints={reachable}")[0] == 0
@@ -130,12 +142,14 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
         assert (copy / "bank").exists() is False, err
         assert stray.auth.users() == (), err
 
+    # A new member starts alone by mistake, and so founds a second cluster.
     copy = shutil.copytree(prod, tmp_path / "prod")
     root = UserFolder.read((prod / "root").as_uri())
     host = f"{NETWORK}.4:12379"
     cluster("add-member", f"d={host}", f"--config-dir={copy}", f"--data-dir={tmp_path}")
     alone = tmp_path / "alone.yaml"
     alone.write_text(re.sub(r"(?<=initial-cluster: ).*,", "", (copy / "d/server.yaml").read_text()))
+
     with (
         Subprocess(*command(server_kind), f"--config-file={alone}"),
         coord.connect(f"https://{host}", tls=root.tls, timeout=60) as stray,
@@ -143,6 +157,7 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
         stray.get("ready")
         assert_refused("different clusters", "--yes")
         assert_refused("not voters: a, b, c", "--yes", f"--endpoints={host}")
+
         for name in "abc":
             assert cluster("remove-member", name, f"--endpoints={host}") == (0, "")
         assert_refused("is new or has lost its users")
@@ -153,12 +168,15 @@ def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture
     monkeypatch.setenv("COORD_ENDPOINTS", shop)
     for name in ("COORD_USER", "COORD_CACERT", "ETCDCTL_USER"):
         monkeypatch.setenv(name, "must be ignored")
+
     assert run_cli(capsys, TIMEOUT, "put", "pears", "7")[0] == 0
     assert run_cli(capsys, "--cacert=x", "get", "pears")[0] == 2
+
     with coord.connect(timeout=PATIENCE) as client:
         assert client.user == "shop"
         assert client.namespace == b"shop/"
         assert client.range("pears").items[0].text == "7"
+
     for allowed in (False, True):
         with TestClient(Console(certificate_user=allowed, token="t" * 16), "http://localhost") as browser:
             page = browser.get("keys", params={"token": "t" * 16})

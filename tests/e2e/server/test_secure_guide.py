@@ -118,6 +118,7 @@ class Site:
         self.members: dict[str, Container] = {}
 
     def run(self, line: str, *arguments: str, on: Container | None = None) -> str:
+        """Run shell commands on the operator's machine, or `on` another host, and return their output."""
         script = f"cd {self.home}; export ETCDCTL_COMMAND_TIMEOUT=60s; {line}"
         done = (on or self.operator).run("sh", "-ec", script, "sh", *arguments)
         assert done.returncode == 0, done.stderr
@@ -127,9 +128,11 @@ class Site:
         return self.run('"$@"', sys.executable, "-c", program, *arguments, on=on).strip()
 
     def copy(self, name: str) -> Path:
+        """Copy the folder of a member or user, as the operator would to its host."""
         return shutil.copytree(self.home / "prod" / name, self.home / "copies" / name, dirs_exist_ok=True)
 
     def start(self, names: str, *, copy: bool = True) -> None:
+        """Start members. Each letter of `names` is a member."""
         for name in names:
             if copy:
                 self.copy(name)
@@ -174,7 +177,9 @@ class Site:
         until(lambda: voters() == names, f"the voters are {names}", PATIENCE)
 
     def check_locked_out(self, user: str) -> None:
+        """Check that the user reaches the shop's keys through neither gRPC nor HTTP."""
         assert self.python(INTRUDER, (self.home / "prod" / user).as_uri()).split() == ["PermissionDenied"] * 3
+
         curl = (
             f"curl -sS --max-time 30 --cacert prod/{user}/ca.crt --cert prod/{user}/tls.crt --key prod/{user}/tls.key"
         )
@@ -200,15 +205,19 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
     site.run(written("cluster init"))
     site.start("abc")
     site.wait_for_voters("abc")
+
     site.run(written("cluster add-user"))
     shop = site.start_shop()
     assert shop.printed_at("uses: b'one' 127.0.0.1:1 debug")
 
+    # Without the right kind of certificate, neither port completes a handshake.
     for port, *user in (["2379"], ["2380"], ["2380", "shop"], ["2380", "root"], ["2379", "b"]):
         assert site.python(HANDSHAKE, "a.example.com", port, *user) == "rejected"
+
     site.run(written("cluster add-user").replace("shop", "billing"))
     site.check_locked_out("billing")
 
+    # A member loses its data, and returns.
     site.kill("b")
     site.run_on_hosts("b", MOVE_ASIDE)
     site.start("b")
@@ -219,17 +228,20 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
         ports = (("2379", "shop"), ("2380", "a"))
         return {site.python(HANDSHAKE, "b.example.com", *each, on=site.members["a"]) for each in ports}
 
+    # The certificates are renewed while everything runs.
     old = serials()
     site.run(written("cluster renew"))
     for name in (*"abc", "shop"):
         shutil.copy(site.home / "prod" / name / "tls.crt", site.home / "copies" / name)
     assert len(old | serials()) == 2
+
     for name in "ac":  # forces new connections, which use the new certificates
         assert site.members[name].stop() == 0
         site.start(name)
         site.wait_for_voters("abc")
     check_lock_is_held(shop)
 
+    # The application loses its access.
     site.run(written("role delete"))
     shop.wait_for("PermissionDenied", PATIENCE)
     site.check_locked_out("shop")
@@ -269,19 +281,23 @@ def renamed(command: str, old: str, new: str) -> str:
 
 def migrate_from_a_single_server(site: Site) -> None:
     save, copy_keys, *_ = code_blocks("secure-cluster.md", "Bring existing data")
+
     variables = {"ETCD_DATA_DIR": "/var/lib/coord/data", "COORD_ENDPOINTS": "http://127.0.0.1:2379"}
     mounts = {"/var/lib/coord": site.host.volume("disk-a")}
     single = site.host.start("a.example.com", ["coord", "server"], variables, mounts, USER)
     site.python(FIRST_DAY, on=single)
     site.run(save, on=single)
     assert single.stop() == 0
+
     site.run(written("cluster init"))
     revoke_a_certificate(site.home / "prod")
     for file in site.home.glob("prod/*/server.yaml"):
         file.write_text(f"{file.read_text()}backup-dir: /var/lib/coord/backups\nquota-backend-bytes: {QUOTA}\n")
+
     site.run_on_hosts("a", MOVE_ASIDE + RESTORE)
     site.start("abc")
     site.wait_until_ready("abc")
+
     site.run(written("cluster add-user"))
     site.run('COORD_ENDPOINTS=file://$PWD/prod/root python -c "$1"', copy_keys.replace("()", "(timeout=60)"))
     site.copy("shop")
@@ -290,14 +306,17 @@ def migrate_from_a_single_server(site: Site) -> None:
 def replace_the_founders_under_load(site: Site) -> None:
     for name in "def":
         site.run(renamed(written("cluster add-member"), "d", name))
+
     shop = site.start_shop()
     site.start("def")
     site.wait_until_ready("def")
+
     for name in "abc":
         remove = renamed(written("cluster remove-member"), "a", name)
         assert f"Disable the service of {name}" in site.run(f"{remove} || {remove}")  # an election can interrupt it
         assert site.members[name].wait_for_exit(PATIENCE) == 0
         check_lock_is_held(shop)
+
     site.wait_for_voters("def")
     shop.kill()
 
@@ -307,6 +326,7 @@ def start_the_retired_hosts_empty(site: Site) -> None:
     site.run_on_hosts("abc", "rm -r /var/lib/coord/data")
     site.start("abc", copy=False)
     site.wait_until_ready("abc")
+
     files = "--cacert prod/shop/ca.crt --cert prod/shop/tls.crt --key prod/shop/tls.key"
     put = f"! coord --endpoints https://a.example.com:2379 {files} --command-timeout=1 put shop/apples 0 2>&1"
     until(lambda: "serves only root" in site.run(put), "the application is refused", PATIENCE)
@@ -335,11 +355,14 @@ def replace_all_keys(site: Site) -> None:
     show_id, create, review, add_user, *_ = code_blocks("secure-cluster.md", "Replace all keys")
     before = site.run(show_id)
     site.run(renamed(create, "abc", "fgh"))
+
     site.kill("fgh")
     site.start("fgh")
     site.wait_until_ready("fgh")
     assert site.run(show_id) == before
+
     site.run(review + add_user)
     site.copy("shop")
+
     assert site.python(HANDSHAKE, "f.example.com", "2379", "../prod.old/root") == "rejected"
     assert site.python(HANDSHAKE, "f.example.com", "2380", "../prod.old/g", on=site.members["g"]) == "rejected"

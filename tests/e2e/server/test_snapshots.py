@@ -48,10 +48,12 @@ def fill(client: coord.Client) -> None:
         for number in range(start, start + 100):
             txn.put(f"k/{number:05}", "x" * 100, lease=lease if number % 10 == 0 else 0)
         txn.commit()
+
     client.put("large", "x" * 1_000_000)
     client.delete("k/001", prefix=True)
     client.compact(20)
     client.put("k/00000", "new")
+
     for number in range(KEYS // 1000):
         client.auth.add_role(f"role{number}")
         client.auth.grant(f"role{number}", f"k/{number:02}", prefix=True)
@@ -71,11 +73,13 @@ def facts(server: ServerProcess) -> tuple[object, ...]:
         users = {name: client.auth.user_roles(name) for name in client.auth.users()}
         keys = [(item.key, item.value, item.mod_revision) for item in client.range("k/", prefix=True).items]
         roles = {name: client.auth.permissions(name) for name in client.auth.roles()}
+
     with login(server, "user0") as client:
         if found.compact_revision < revision:
             assert client.range("k/00000", revision=revision - 1).items[0].text == "x" * 100
         with pytest.raises(PermissionDenied):
             client.get("large")
+
     print(f"{server.kind}: revision {revision}, HashKV {found.hash}, {len(leases)} leases, {len(users)} users")
     attached = [(lease.id, lease.granted, sorted(lease.keys)) for lease in leases]
     return revision, found.hash, found.compact_revision, keys, attached, users, roles
@@ -92,12 +96,14 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
         fill(client)
         expected = facts(server)
         run(etcdctl, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "1")
+
     status = "snapshot", "status", tmp_path / "1", "-w", "json"
     assert run(*COORD, *status) == run(etcdutl, *status)  # etcdutl also checks each page of the file
 
     run(etcdutl, "snapshot", "restore", tmp_path / "1", "--data-dir", tmp_path / "etcd")
     with make_server("etcd37", data_dir=tmp_path / "etcd", probe=False) as server:
         assert facts(server.start()) == expected
+
         with login(server, "root") as client:
             client.auth.add_user("ann", "secret")
         expected = facts(server)
@@ -107,6 +113,7 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
     with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
         revision, _, compacted, *data = facts(server.start())
         assert data == list(expected[3:])
+
         with login(server, "user0") as client:
             assert client.put("k/00000", "newer").revision - 1 == revision == compacted
 
@@ -115,6 +122,7 @@ def test_etcd_restores_alarms(tmp_path: Path) -> None:
     with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
         raw_call(client, methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=7, alarm="NOSPACE"))
         client.maintenance.snapshot(tmp_path / "snapshot")
+
     run(go("etcdutl"), "snapshot", "restore", tmp_path / "snapshot", "--data-dir", tmp_path / "etcd")
     with make_server("etcd37", data_dir=tmp_path / "etcd") as server:
         listed = run(go("etcdctl"), "--endpoints", server.start().endpoint, "alarm", "list")

@@ -42,6 +42,7 @@ def is_served(
         context.minimum_version = context.maximum_version = version
     if cert is not None:
         context.load_cert_chain(*cert)
+
     ping = frames.frame(frames.SETTINGS, 0, 0) + frames.frame(frames.PING, 0, 0, b"12345678")
     received = b""
     try:
@@ -77,11 +78,13 @@ def test_clients_need_a_certificate_that_is_allowed(server: ServerProcess, tmp_p
     files = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
     restrictions = [f"--client-crl-file={authority.revoke(revoked[0])}", "--client-cert-allowed-hostname=good.test"]
     server.start(flags=[*files, *restrictions, "--tls-min-version=TLS1.3"])
+
     until(lambda: is_served(server, authority.ca, good), "the server to answer", 30)
     assert not is_served(server, authority.ca, revoked)
     assert not is_served(server, authority.ca, other)
     assert not is_served(server, authority.ca)
     assert not is_served(server, authority.ca, good, version=ssl.TLSVersion.TLSv1_2)
+
     assert "rejected connection on client endpoint" in server.log()
 
 
@@ -90,6 +93,7 @@ def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path:
     cert, key = authority.issue("server")
     suites = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_GCM_SHA256"
     limits = ["--tls-max-version=TLS1.2", f"--cipher-suites={suites}"]
+
     server.start(flags=[f"--cert-file={cert}", f"--key-file={key}", *limits])
     until(lambda: is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES128-GCM-SHA256"), "the server to answer", 30)
     assert not is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES256-GCM-SHA384")
@@ -99,13 +103,17 @@ def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path:
 def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     server.start(flags=["--auto-tls", "--self-signed-cert-validity=3"])
     cert = server.data_dir / "fixtures" / "client" / "cert.pem"
+
     until(cert.with_name("key.pem").exists, "the file that is written after the certificate", 30)
     until(lambda: is_served(server, cert), "the server to answer", 30)
     expiry = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     assert round((expiry - datetime.now(UTC)).days / 365) == 3
+
     with coord("put", "a", "b", "--endpoints", server.target, "--insecure-skip-tls-verify") as command:
         assert command.wait_for_exit() == 0
         assert command.text == "OK"
+
+    # It is kept across a restart.
     made = cert.read_bytes()
     server.kill()
     server.start()
@@ -121,10 +129,12 @@ def test_a_client_is_told_that_its_certificate_has_expired(
     pem = tmp_path / "shop.pem"  # one file, so that the certificate and its key are replaced together
     pem.write_bytes(b"".join(each.read_bytes() for each in files))
     expired = Tls(authority.ca, pem, pem)
+
     cert, key = authority.issue("server")
     server.start(
         flags=[f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
     )
+
     until(lambda: is_served(server, authority.ca, (cert, key)), "the server to answer", 30)
     until(lambda: not is_served(server, authority.ca, files), "the certificate to expire")
 
@@ -135,11 +145,14 @@ def test_a_client_is_told_that_its_certificate_has_expired(
             return str(failed.value)
 
     until(lambda: "certificate expired on 20" in asyncio.run(read()), "the error names the date")
+
     with connect(server.endpoint, tls=expired) as client, ThreadPoolExecutor() as pool:
         log_queue.flush()
         caplog.clear()
         waiter = pool.submit(client.lock("stock").acquire, timeout=60)
         until(lambda: "certificate expired on 20" in caplog.text, "the date is logged")
+
+        # A waiting call continues once the certificate is renewed. On etcd, it fails instead.
         if server_kind == "bundled":
             renewed = tmp_path / "renewed"
             renewed.write_bytes(cert.read_bytes() + key.read_bytes())

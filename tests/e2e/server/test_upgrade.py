@@ -40,6 +40,7 @@ def cluster_of(*sources: Path) -> Iterator[list[ServerProcess]]:
 
 
 def restart(member: ServerProcess, source: Path) -> None:
+    """Restart a member with the code in `source`."""
     assert member.running, member.log_tail()
     member.stop()
     member.env = {"PYTHONPATH": str(source)}
@@ -103,7 +104,9 @@ def mixed_clients(old: Path, members: list[ServerProcess]) -> Iterator[Callable[
             "each client handles jobs of both",
             60,
         )
+
     for kind in ("lock", "writer", "permit"):
+        # A holder records its token when it enters and when it leaves, so the tokens come in rising pairs.
         tokens = [int(line) for line in lines(kind)]
         assert tokens[::2] == tokens[1::2] == sorted(set(tokens)), f"the holders of the {kind} overlapped"
     assert sorted(lines("handled-old") + lines("handled-new")) == sorted(lines("put"))
@@ -120,6 +123,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
     ):
         for member in members:
             member.wait_ready()
+
         load = in_thread(partial(write_until, stop, client))
         try:
             with mixed_clients(tmp_path, members) as wait_for_progress:
@@ -132,6 +136,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
                     assert len(hashes(client, members)) == 1, "the members have different hashes"
         finally:
             stop.set()
+
         written = load()
         found = client.range("load/", prefix=True)
         assert len(written) > 50
@@ -163,8 +168,10 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
     ):
         for member in members:
             member.wait_ready()
+
         client.auth.add_role("reader")
         cluster_id = client.put("key", "old").header.cluster_id
+
         load = in_thread(partial(write_until, stop, client))
         try:
             # The second member is downgraded once, which works because nothing new is stored yet.
@@ -175,12 +182,15 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
             until(latest_time, "a revision with a time")
         finally:
             stop.set()
+
         written = load()
         found = client.range("load/", prefix=True)
         assert len(written) > 50
         assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
         assert found.header.cluster_id == cluster_id
         assert "reader" in client.auth.roles()
+
+        # All members report the same history. Only its later part has the server's times.
         histories = set()
         for member in members:
             with coord.connect(member.endpoint, timeout=30) as direct:

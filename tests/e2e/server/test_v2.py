@@ -117,6 +117,7 @@ def curl(pair: Pair, line: str) -> list[Answer]:
 
 
 def shape(document: Any) -> Any:
+    """Return the structure of a JSON document: its keys in order, and the types of its values."""
     if isinstance(document, dict):
         return [(name, shape(value)) for name, value in document.items()]
     return [shape(each) for each in document] if isinstance(document, list) else type(document)
@@ -127,6 +128,7 @@ def test_curl_gets_the_answers_of_etcd(pair):
     for line in filter(None, (EXAMPLES + UNUSUAL).splitlines()):
         ours, theirs = curl(pair, line)
         same(ours, theirs, line)
+
     for path in ("/v2/members", "/v2/members/leader", "/v2/stats/self", "/v2/stats/leader", "/v2/stats/store"):
         ours, theirs = curl(pair, path)
         assert shape(ours.json) == shape(theirs.json)
@@ -153,13 +155,18 @@ def test_python_etcd(alone):
     assert client.test_and_set("/nodes/n1", "2", "1").value == "2"
     with pytest.raises(etcd.EtcdCompareFailed):
         client.write("/nodes/n1", "3", prevIndex=first.modifiedIndex)
+
     assert client.refresh("/nodes/n1", ttl=600).ttl == 600
     assert client.watch("/nodes", index=first.modifiedIndex + 1, recursive=True).action == "compareAndSwap"
+
     client.write("/nodes", "appended", append=True)
     assert [leaf.value for leaf in client.read("/nodes", recursive=True, sorted=True).leaves] == ["appended", "2"]
+
     client.delete("/nodes", recursive=True)
     assert "/nodes/n1" not in client
+
     assert client.machines == client.leader["clientURLs"] == [alone.endpoint]
+
     with etcd.Lock(client, "job"):
         waiter = in_thread(etcd.Lock(client, "job").acquire)
         until(lambda: client.store_stats["watchers"], "the second lock waits")
@@ -179,17 +186,22 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
     with running_cluster("bundled") as members:
         leader = leader_of(members)
         one, other = (member for member in members if member is not leader)
+
+        # The leader keeps its key for twice the TTL.
         for _ in range(4):
             assert campaign(one, "a", ttl) is True
             assert campaign(other, "b", ttl) is False
             time.sleep(ttl / 2)
         assert keys(one, "GET", "/leader").node["createdIndex"] == 4, "the key expired"
+
         followers = get(leader, "/v2/stats/leader").json["followers"].values()
-        assert [each["counts"]["success"] > 0 < each["latency"]["average"] for each in followers] == [True, True]
+        assert [peer["counts"]["success"] > 0 < peer["latency"]["average"] for peer in followers] == [True, True]
         assert get(one, "/v2/stats/leader").status == 403
+
         waiter = Call(other, "GET", "/v2/keys/leader?wait=true")
         leader.kill()
         assert waiter.answer().json["action"] == "expire"
+
         assert campaign(other, "b", ttl) is True
         assert campaign(one, "a", ttl) is False
 
@@ -199,9 +211,13 @@ def test_a_stream_continues_after_past_events_and_breaks_when_the_server_stops(a
     with closing(Call(alone, "GET", f"/v2/keys/a?wait=true&stream=true&waitIndex={first}")) as stream:
         keys(alone, "PUT", "/a", value=3)
         assert [stream.next_event().node["value"] for _ in range(3)] == ["1", "2", "3"]
+
         Call(alone, "GET", "/v2/keys/a?wait=true").close()
         until(lambda: get(alone, "/v2/stats/store").json["watchers"] == 1, "the closed watcher is removed")
+
+        # A key that is too deep or too long is refused.
         assert {keys(alone, "PUT", key).json["errorCode"] for key in ("/deep" * 101, "/" + "k" * 5000)} == {209}
+
         alone.stop()
         with pytest.raises(IncompleteRead):
             stream.answer()
@@ -221,18 +237,22 @@ def test_keys_and_events_survive_a_crash_a_restore_and_reach_a_new_member(alone,
     before = state(alone)
     alone.crash()
     assert state(alone) == before
+
     run_coord("snapshot", "save", tmp_path / "saved", "--endpoints", alone.endpoint)
     alone.stop()
     alone.lose_data()
     initial = f"--initial-cluster=default={alone.peer_url}"
     run_coord("snapshot", "restore", tmp_path / "saved", f"--data-dir={alone.data_dir}")
     assert state(alone.start(flags=[initial])) == before
+
     with ServerProcess("bundled") as new:
         added = Call(alone, "POST", "/v2/members", json.dumps({"peerURLs": [new.peer_url]}), JSON).answer()
         new.start(flags=["--name=new", f"{initial},new={new.peer_url}", "--initial-cluster-state=existing"])
         assert state(new) == before
         taken = json.dumps({"peerURLs": [alone.peer_url]})
         assert Call(new, "PUT", f"/v2/members/{added.json['id']}", taken, JSON).answer().status == 409
+
+        # Without a quorum, only a local read works.
         alone.kill()
         assert keys(new, "GET", "/dir").status == 200
         assert keys(new, "GET", "/dir", quorum="true").json["errorCode"] == 300
@@ -242,20 +262,23 @@ def test_migrate(alone):
     keys(alone, "PUT", "/dir", dir="true", ttl=1000)
     for key, ttl in {"/dir/long": 5000, "/dir/short": 500, "/dir/sub/plain": "", "/_hidden": "", "/taken": ""}.items():
         keys(alone, "PUT", key, value="v2", ttl=ttl)
+
     migrate = ("v2", "migrate", "--prefix=/old", "--endpoints", alone.endpoint, "-w", "json")
     with coord.connect(alone.endpoint) as client:
         client.put("/old/taken", "v3")
         assert json.loads(run_coord(*migrate)) == {"copied": 4, "existed": 1, "expired": 0}
-        assert {
+        migrated = {
             item.key: (item.text, item.lease and round(client.lease.time_to_live(item.lease).granted, -2))
             for item in client.scan("/")
-        } == {
+        }
+        assert migrated == {
             b"/old/_hidden": ("v2", 0),
             b"/old/dir/long": ("v2", 1000),
             b"/old/dir/short": ("v2", 500),
             b"/old/dir/sub/plain": ("v2", 1000),
             b"/old/taken": ("v3", 0),
         }
+
         assert json.loads(run_coord(*migrate, "--overwrite"))["copied"] == 5
 
 
@@ -287,16 +310,21 @@ def test_with_authentication_it_needs_the_flag_and_the_root_role():
         assert Call(server, "POST", "/v2/keys/a", "", {"Origin": "http://page.example"}).answer().status == 403
         image = Call(server, "GET", "/v2/keys", "", {"User-Agent": "Mozilla/5.0"}).answer()
         assert "Access-Control-Allow-Origin" not in image.headers, "a page could read it from the browser's cache"
+
         with coord.connect(server.endpoint) as client:
             for name in ("root", "ann"):
                 client.auth.add_user(name, "secret")
             client.auth.grant_role("root", "root")
             client.auth.enable()
+
         assert put("root:secret") == 404
+
         server.stop()
         server.start(flags=["--enable-v2"], wait=False)
         assert retry_until_accepted(lambda: put("root:secret"), refusals=(ConnectionError,)) == 201
+
         assert {put(each) for each in ("root:wrong", "ann:secret", "nobody:", "")} == {401}
         assert {get(server, f"/v2/{path}").status for path in ("keys/a", "members", "machines", "stats/self")} == {401}
+
         root = python_etcd(server, username="root", password="secret")
         assert root.watch("/a", index=root.write("/a", "1", ttl=0).modifiedIndex + 1).action == "expire"

@@ -23,6 +23,8 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
         counts, report = run_one(seed)
         assert not report, report
         totals += counts
+
+    # The schedules must have done enough of everything to prove something.
     for what, least in {"requests": 30, "renewals": 3, "faults": 1, "large deletions": 0.2, "snapshots": 0.1}.items():
         assert totals[what] > least * SEEDS, f"expected more than {least * SEEDS} {what}, got {totals}"
     assert totals["dated revisions"] > 10 * SEEDS, totals
@@ -42,6 +44,7 @@ def test_a_removed_machine_that_starts_empty_is_not_admitted() -> None:
 
 def test_a_seed_is_the_same_schedule_in_every_process() -> None:
     program = "from tests.simulation.members.runner import run_one; print([run_one(seed) for seed in range(8)])"
+
     other = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
     assert other.stdout.strip() == str([run_one(seed) for seed in range(8)])
 

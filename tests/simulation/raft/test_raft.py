@@ -19,6 +19,8 @@ def test_sampled_schedules_keep_every_promise() -> None:
     totals = runner.run_many(range(SEEDS))
     assert not totals.failures, f"seed {totals.failures[0][0]}: {totals.failures[0][1]}"
     assert len(totals.traces) == SEEDS, "expected a different schedule for each seed"
+
+    # The schedules must have done enough of everything to prove something.
     counts = totals.counts
     assert counts["steps"] >= 2000 * SEEDS
     for what, least in {"leaders": 2, "acknowledged": 20, "reads": 30, "changes": 2, "crashes": 4}.items():
@@ -38,16 +40,20 @@ def test_a_candidate_learns_of_a_higher_term_from_its_voters() -> None:
 def test_a_seed_is_one_schedule() -> None:
     first = Simulation(7)
     second = Simulation(7)
+
     first.run()
     second.run()
+
     assert first.events.trace == second.events.trace
     assert first.counts() == second.counts()
 
 
 def test_a_failure_reports_its_seed_and_trace(capsys: pytest.CaptureFixture[str]) -> None:
     (found,) = [each for each in MUTANTS if each.name == "two votes in a term"]
+
     with proof.bug(found):
         assert runner.main(["--schedules", "20"]) == 1
+
     reported = capsys.readouterr().out
     assert "votes for" in reported
     assert "python -m tests.simulation.raft --schedules 1 --steps 2000 --seed" in reported

@@ -21,6 +21,7 @@ def test_every_slot_is_run_when_nothing_goes_wrong() -> None:
     for seed in range(30):
         made = EveryScenario(RandomChoices(seed), Shape(skews=(0.0, 0.0)), faults=none)
         made.run()
+
         ran = sorted(made._ran)
         assert len(ran) > 15
         assert {later - earlier for earlier, later in pairwise(ran)} == {PERIOD}
@@ -36,6 +37,7 @@ def test_requests() -> None:
         return plain(request)
 
     made.world.server.txn = txn  # type: ignore[method-assign, assignment]  # only counts
+
     reads: list[object] = []
     read = made.world.server.range
 
@@ -44,7 +46,9 @@ def test_requests() -> None:
         return read(request)
 
     made.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
+
     made.run()
+
     # Each run takes two writes, and two reads of the pause and run-now flags. Becoming leader takes two writes
     # and three reads, one of which finds out since when the schedule applies.
     # The other transactions are the keeper's checks of the leader's key.

@@ -68,6 +68,7 @@ SAMPLED: dict[str, tuple[Build, int, int, int]] = {
     "unique": (unique.build, 500, 750, 50),
 }
 
+# The shapes of each scenario that run once for every fault at every step.
 SWEPT: dict[type[Any], dict[str, object]] = {
     barrier.BarrierScenario: {"default": barrier.Shape(cycles=1, hold=1.0)},
     cache.CacheScenario: {"default": cache.Shape(writes=2)},

@@ -19,8 +19,11 @@ class Crowd(LockScenario):
         super().__init__(FirstChoices(), Shape(programs=(0,) * 10, hold=1.0))
         self.sent: Counter[int] = Counter()
         self.woken: Counter[int] = Counter()  # watchers by the revision that woke them
+
         world = self.world
         plain = self.world.net.send
+
+        # Start the contenders one by one, each once the previous one waits.
         for number in range(waiters + 1):
             client = world.clients[number % 10]
             client.start(self.contend(client))
@@ -44,8 +47,10 @@ class Crowd(LockScenario):
 def test_each_hand_over_among_a_thousand_wakes_one_and_is_two_requests() -> None:
     crowd = Crowd(1000)
     crowd.run()
+
     assert len(crowd.entered) == 1001
     assert len(crowd.woken) == 1000
     assert set(crowd.woken.values()) == {1}
+
     # The holder's delete, and the woken waiter's read.
     assert [crowd.sent[fence] for fence in crowd.entered] == [2] * 1000 + [1]

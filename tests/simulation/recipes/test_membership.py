@@ -12,5 +12,6 @@ def test_the_schedules_reach_what_is_promised() -> None:
         scenario.run()
         vanished += scenario.vanished
         missed += scenario.missed
+
     assert vanished > 30
     assert missed > 0

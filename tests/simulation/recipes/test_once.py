@@ -22,5 +22,6 @@ def test_requests() -> None:
 
     made.world.net.send = send  # type: ignore[assignment]  # only counts
     made.run()
+
     # A read, the session grant, the creation, the start and end records, and the release.
     assert len(sent) == 6

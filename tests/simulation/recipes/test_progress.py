@@ -11,4 +11,5 @@ def test_the_schedules_reach_workers_that_vanish() -> None:
         scenario = build(seed)
         scenario.run()
         vanished += scenario.vanished
+
     assert vanished > 10

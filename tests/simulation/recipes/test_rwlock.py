@@ -44,6 +44,7 @@ def test_a_writer_behind_many_readers_looks_a_few_times() -> None:
         extra = requests_of(made) - 2 - 17 * 2 - 1
         if made.wrote == [max(made.entered)]:  # every reader came before it
             looks.append(extra)
+
     print(sorted(looks))
     assert len(looks) >= 10
     assert sum(looks) / len(looks) < 5

@@ -11,4 +11,5 @@ def test_the_schedules_reach_gaps() -> None:
         scenario = build(seed)
         scenario.run()
         gaps += scenario.gaps
+
     assert gaps > 20

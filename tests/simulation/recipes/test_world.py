@@ -16,6 +16,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
         runs = [lock.build(seed) for _ in range(2)]
         for run in runs:
             run.run()
+
         assert runs[0].world.choices.trace == runs[1].world.choices.trace
         assert runs[0].entered == runs[1].entered
         assert runs[0].world.clock.now() == runs[1].world.clock.now()
@@ -30,6 +31,7 @@ def test_a_world_without_work_reports_a_deadlock() -> None:
 
     client.start(wait())
     world.step()
+
     with pytest.raises(Violation, match="deadlock"):
         world.step()
     world.close()
@@ -49,10 +51,12 @@ def test_the_command_prints_the_seed_of_a_failure(
 
     monkeypatch.setattr(lock, "build", broken)
     assert sim.main(["lock", "--schedules", "5"]) == 1
+
     reported = capsys.readouterr().out
     assert "seed 3: python -m tests.simulation.recipes lock --schedules 1 --seed 3" in reported
     assert "5 distinct schedules" in reported
     assert "1 violations" in reported
+
     assert sim.main(["lock", "--schedules", "2"]) == 0
 
 
