@@ -92,11 +92,13 @@ class Channel:
                     _, self._connection = await asyncio.get_running_loop().create_connection(Connection, *self._address)
                 except OSError:
                     raise Refused(UNREACHABLE) from None
+
         transport = self._connection.transport
         exchange = self._connection.exchange
         call = Call(self._connection, open_ended=request is None)
         message = None if request is None else request.SerializeToString()
         transport.write(exchange.start(call, call_headers("member", path, None, metadata), message))
+
         try:
             yield call
         finally:

@@ -27,6 +27,7 @@ Workload = Callable[[], Coroutine[Any, Any, None]]
 
 
 def under(prefix: bytes) -> dict[str, Any]:
+    """Return the request fields that select all keys with this prefix."""
     return {"key": prefix or b"\0", "range_end": prefix + b"\xff"}
 
 
@@ -87,6 +88,7 @@ class Clients:
         history = self._history
         newest = self._history.newest
         response = await self.channel(host).call(method, request)
+
         revision = response.header.revision
         require(revision >= newest, f"{method.name} returned revision {revision} after {newest} was seen")
         history.newest = max(history.newest, revision)
@@ -102,12 +104,14 @@ class Clients:
     async def _write(self, puts: list[pb.PutRequest], host: str = "") -> None:
         txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts])
         method, request = (methods.KV_TXN, txn) if len(puts) > 1 else (methods.KV_PUT, puts[0])
+
         try:
             response = await self.call(method, request, host)
         except Refused as refused:
             if refused.status in _NO_EFFECT:
                 self._history.refused.update(put.value for put in puts)
             raise
+
         self._history.written += [Event(put.key, put.value, response.header.revision) for put in puts]
 
     async def read(self, prefix: bytes, host: str = "", *, count_only: bool = False, serializable: bool = False) -> Any:
@@ -116,18 +120,23 @@ class Clients:
             response = await self.channel(host).call(methods.KV_RANGE, request)
         else:
             response = await self.call(methods.KV_RANGE, request, host)
+
         result = response.count if request.count_only else events_of(response.kvs)
         self._history.reads.append((response.header.revision, prefix, result))
         return response
 
     async def register(self) -> None:
+        """Read or write one of two keys, and record the call for the linearizability check."""
         key = self._random.choice(("reg/a", "reg/b"))
         began = self._world.now
         calls = self._history.registers[key]
+
         if self._random.random() < 0.5:
             found = (await self.read(key.encode())).kvs
             calls.append(Call(key, None, found[0].value.decode() if found else None, began, self._world.now))
             return
+
+        # A write that fails may still be applied at any later time.
         value = self._value()
         ended = FOREVER
         try:
@@ -140,8 +149,10 @@ class Clients:
         """Renew a lease with a key for a while. Then let it expire, or revoke it while it is renewed."""
         lease_id = await self._grant(ttl=self._random.choice((1, 2)))
         await self.put(b"lock/%d" % lease_id, lease=lease_id)
+
         async with self._renewing(lease_id, 0.25):
             await self._sleep(self._random.uniform(0, 3))
+
         if self._random.random() < 0.7:
             await self._revoke(lease_id)
 
@@ -193,10 +204,13 @@ class Clients:
             for first in range(0, BULK_KEYS, _KEYS_PER_TXN):
                 await self.put(*(b"bulk/%d" % (first + at) for at in range(_KEYS_PER_TXN)), lease=lease_id)
             await self._read_bulk()
+
+        # Delete them by revoking the lease, with a plain request or in a transaction, while others read them.
         delete = pb.DeleteRangeRequest(**under(b"bulk/"), prev_kv=self._random.random() < 0.5)
         compares = [pb.Compare(**under(b"bulk/"), target="VERSION", result="GREATER", version=0)]
         txn = pb.TxnRequest(compare=compares, success=[pb.RequestOp(request_delete_range=delete)])
         how = self._random.choice((None, None, (methods.KV_DELETE_RANGE, delete), (methods.KV_TXN, txn)))
+
         reading = asyncio.gather(*(self._read_bulk(0.05) for _ in range(3)), return_exceptions=True)
         try:
             await (self._revoke(lease_id) if how is None else self.call(*how))
@@ -211,9 +225,11 @@ class Clients:
         if self._random.random() < 0.7:
             await self.read(b"bulk/", count_only=self._random.random() < 0.3, serializable=self._random.random() < 0.5)
             return
+
         compares = [pb.Compare(**under(b"bulk/"), target="VERSION", result="GREATER", version=0)] * 2
         ranges = [pb.RequestOp(request_range=pb.RangeRequest(**under(b"bulk/")))]
         response = await self.call(methods.KV_TXN, pb.TxnRequest(compare=compares, success=ranges, failure=ranges))
+
         found = events_of(response.responses[0].response_range.kvs)
         require(response.succeeded == bool(found), "the compare and the range of a transaction saw different states")
         self._history.reads.append((response.header.revision, b"bulk/", found))
@@ -227,10 +243,12 @@ class Clients:
                 raise error
 
     async def maintain(self) -> None:
+        """Defragment a member, or compact the revisions whose events are all known."""
         if self._random.random() < 0.2:
             with contextlib.suppress(Refused):  # while a snapshot is open
                 await self.channel().call(methods.DEFRAGMENT, pb.DefragmentRequest())
             return
+
         request = pb.CompactionRequest(revision=self._history.watched, physical=self._random.random() < 0.3)
         try:
             await self.channel().call(methods.KV_COMPACT, request)
@@ -245,6 +263,7 @@ class Clients:
             self._history.watches.append(watch)
             while not (compacted := await self._follow(watch, slow=slow)):  # noqa: ASYNC110 - a pause between attempts
                 await asyncio.sleep(0.1)
+
             require(compacted >= watch.end, f"a watcher at {watch.end} was cancelled by a compaction at {compacted}")
             require(slow or not self.calm, f"an up-to-date watcher lost revision {watch.end} to a compaction")
             watch.compacted = True
@@ -253,6 +272,7 @@ class Clients:
         """Watch on one member until it fails or falls behind. Return the revision of a compaction that ended it."""
         channel = Channel(self.host(), CLIENT_PORT)
         create = pb.WatchCreateRequest(**under(watch.prefix), start_revision=watch.end, progress_notify=True)
+
         try:
             async with channel.stream(methods.WATCH.path) as call:
                 call.send(pb.WatchRequest(create_request=create))
@@ -261,11 +281,13 @@ class Clients:
                         response = pb.WatchResponse.FromString(await call.receive())
                     if response.canceled:
                         return response.compact_revision
+
                     if response.events:
                         self._history.saw_events(watch, events_of(event.kv for event in response.events))
                         self.counts["events"] += len(response.events)
                     elif not response.created:
                         watch.end = max(watch.end, response.header.revision + 1)
+
                     if slow and not self._stopping.is_set() and self._random.random() < 0.05:
                         call.connection.transport.pause_reading()
                         await asyncio.sleep(self._random.uniform(0, 1.5))

@@ -118,12 +118,15 @@ class Worker(WorkerThread):
         work, done = self._queue.popleft()
         result = None
         failure = None
+
+        # The job runs on another thread, so its work does not count for the loop's turn.
         work_on_loop = self._process.work
         try:
             result = work()
         except Exception as error:
             failure = error
         self._process.work = work_on_loop
+
         self._reported_at = max(self._reported_at, self._loop.time() + self._disk.latency())
         self._loop.call_at(self._reported_at, done, result, failure)
 

@@ -23,6 +23,7 @@ async def partition(run: Simulation, victim: Machine, seconds: float) -> None:
     sending = [(victim.host, host) for host in others]
     receiving = [(host, victim.host) for host in others]
     cuts = run.random.choice((sending, receiving, sending + receiving, sending + receiving))
+
     run.network.cuts += cuts
     await asyncio.sleep(seconds)
     for cut in cuts:
@@ -60,15 +61,20 @@ async def full_disk(run: Simulation, victim: Machine, seconds: float) -> None:
 async def power_loss(run: Simulation, victim: Machine, seconds: float) -> None:
     """Cut the power to one or all machines, in the middle of a write or while writes wait for the disk."""
     victims = [victim] if run.random.random() < 0.6 else list(run.machines)
+
     if run.random.random() < 0.4:
         for each in victims:
             each.disk.stalled_until["coord-wal"] = run.world.now + 0.25
+
+    # Wait for the victim to lose power at one of its next file operations, but not forever.
     victim.disk.calls_until_power_loss = run.random.randint(1, 8)
     for _ in range(100):
         if victim.loop is not None:
             await asyncio.sleep(0.003)
+
     for each in victims:
         each.lose_power()
+
     await asyncio.sleep(seconds / 2)
     for each in run.random.sample(victims, len(victims)):
         await asyncio.sleep(run.random.uniform(0, seconds / 3))

@@ -76,6 +76,7 @@ class World:
                 if loop.busy:
                     continue
             loop.turn()
+
         error = self.failure or task.exception()
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
@@ -109,10 +110,12 @@ class Loop:
         ready = self.ready
         if self.dead:
             return
+
         self.busy = True
         if world.now < self.paused_until:
             world.schedule(self.paused_until, self, None)
             return
+
         world.running = self
         asyncio._set_running_loop(cast(Any, self))
         try:
@@ -125,6 +128,7 @@ class Loop:
             self.call_exception_handler({"exception": error})
         finally:
             asyncio._set_running_loop(None)
+
         self.busy = bool(ready or self.work)
         if self.busy:
             world.schedule(self.time() + TURN_SECONDS, self, None)

@@ -52,10 +52,12 @@ async def _restart_retired(run: Simulation, victim: Machine) -> None:
     run.clients.counts["retired machines"] += 1
     victim.lose_disk()
     victim.may_vote = False
+
     victim.config.initial_cluster = ",".join(f"{each.host}={peer_url(each.host)}" for each in (*run.members(), victim))
     victim.config.initial_cluster_state = "new"
     victim.config.join = []
     victim.config.require_auth = True
+
     victim.start()
     require(not await _wait_for(lambda: victim.ready), f"expected the removed {victim.host} to wait, but it is ready")
     victim.kill()
@@ -67,18 +69,22 @@ async def add_member(run: Simulation, victim: Machine, seconds: float) -> None:
         if len(run.members()) > 2 and run.random.random() < 0.5:
             victim.kill()
         restart = asyncio.get_running_loop().call_later(_PATIENCE_SECONDS, victim.start)  # it may be needed
+
         hosts = [*(each.host for each in run.members()), run.next_host()]
         new = run.add_machine(hosts, initial_cluster_state="existing")
         new.learner = True
         request = pb.MemberAddRequest(peerURLs=[peer_url(new.host)], isLearner=True)
         await _insist(run, methods.MEMBER_ADD, request, statuses.PEER_URLS_EXIST)
+
         new.start()
         while new.member is None:  # noqa: ASYNC110 - it has no event for this
             await asyncio.sleep(0.05)
+
         promotion = pb.MemberPromoteRequest(ID=new.member.identity.member_id)
         await _insist(run, methods.MEMBER_PROMOTE, promotion, statuses.MEMBER_NOT_LEARNER)
         new.learner = False
         new.may_vote = True
+
         await move_leader(run, new, seconds)
         restart.cancel()
         victim.start()
@@ -127,6 +133,7 @@ async def autoscale(run: Simulation, victim: Machine, seconds: float) -> None:
     async with run.operating:
         if sum(each.ready for each in run.members()) < 2:
             return
+
         run.autoscaling = True
         for _ in range(3):
             if any(each.may_vote and not (each.ready and each.in_service) for each in run.machines):
@@ -149,6 +156,7 @@ async def remove_dead_members(run: Simulation) -> None:
     """Remove the members of the dead machines, as the log of a server that waits to join advises."""
     if not (dead := {peer_url(each.host) for each in run.machines if each.dead}):
         return
+
     for member in (await run.clients.channel().call(methods.MEMBER_LIST, pb.MemberListRequest())).members:
         if member.peerURLs[0] in dead:
             await run.clients.channel().call(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member.ID))
@@ -165,6 +173,7 @@ def _add_joiner(run: Simulation) -> Machine:
 def _wipe(run: Simulation, victim: Machine) -> None:
     if "," not in victim.config.initial_cluster:  # as its log has advised
         victim.config.join = [peer_url(each.host) for each in run.members()]
+
     image = run.random.choice((None, victim.early_image))
     victim.lose_disk(image)
     run.clients.counts["early images" if image else "replacements"] += 1
@@ -186,6 +195,7 @@ async def _start_empty(run: Simulation, new: Machine, seconds: float) -> None:
 
 
 async def _wait_for(condition: Callable[[], bool]) -> bool:
+    """Wait for a condition for as long as the operator would, and return whether it holds."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + _PATIENCE_SECONDS
     while not condition() and clock() < deadline:  # noqa: ASYNC110 - the operator polls
@@ -194,6 +204,7 @@ async def _wait_for(condition: Callable[[], bool]) -> bool:
 
 
 async def _insist(run: Simulation, method: Method, request: Any, done_before: Status) -> None:
+    """Repeat a request until it succeeds, or fails with `done_before`, which shows that it was applied."""
     while True:
         try:
             await run.clients.channel().call(method, request)

@@ -79,9 +79,11 @@ class NetworkLoop(Loop):
         await asyncio.sleep(2 * network.latency(self.name, host))
         while not (network.passes(self.name, host) and network.passes(host, self.name)):  # noqa: ASYNC110 - as TCP does
             await asyncio.sleep(_RETRANSMIT_SECONDS)
+
         listener = network.listeners.get((host, port))
         if listener is None:
             raise ConnectionRefusedError(f"{host}:{port} refused the connection")
+
         near = Transport(self)
         far = Transport(network.loops[host])
         near.peer = far
@@ -123,9 +125,11 @@ class Transport(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or self.loop.dead or self.peer._closing or not data:
             return
+
         for start in range(0, len(data), KERNEL_BYTES):
             self._send(bytes(data[start : start + KERNEL_BYTES]))
         self.peer._unread += len(data)
+
         if not self._writing_paused and self.get_write_buffer_size() > self._high_water:
             self._writing_paused = True
             self._protocol.pause_writing()
@@ -165,6 +169,8 @@ class Transport(asyncio.Transport):
         if not self._network.passes(self.peer.loop.name, self.loop.name):
             self._schedule_read(_RETRANSMIT_SECONDS)
             return
+
+        # Read what has arrived, up to the end of the stream or a reset.
         data = b""
         now = self.loop.world.now
         while self._input and len(data) < KERNEL_BYTES:
@@ -173,6 +179,7 @@ class Transport(asyncio.Transport):
                 break
             data += item
             self._input.popleft()
+
         if data:
             self._unread -= len(data)
             if self.peer._writing_paused:
@@ -182,6 +189,7 @@ class Transport(asyncio.Transport):
             self._end(item)
         elif not self._protocol.eof_received():
             self.close()
+
         self._schedule_read(0.0001)
 
     def can_write_eof(self) -> bool:

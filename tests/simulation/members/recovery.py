@@ -30,13 +30,18 @@ async def lose_quorum_and_recover(run: Simulation) -> None:
     before = events_of((await run.clients.read(b"")).kvs)
     written_before = len(run.history.written)
     await _cut_power_during_writes(run)
+
+    # The operator chooses the survivor with the newest log.
     machines = run.members()
     survivors = run.random.sample(machines, run.random.randint(1, max(1, len(machines) // 2)))
     term, index, chosen = max((*_position(each), number) for number, each in enumerate(survivors))
+
     received = run.history.values_in_log(term, index)
     expected = {*before, *(event for event in run.history.written[written_before:] if event.value in received)}
+
     _recover(run, survivors[chosen], [each for each in machines if each in survivors or run.random.random() < 0.7])
     await run.wait_until_ready()
+
     for machine in run.members():
         found = events_of((await run.clients.read(b"", machine.host)).kvs)
         require(expected <= set(found), f"writes that the survivor had were lost: {expected - set(found)}")
@@ -71,9 +76,11 @@ def _position(machine: Machine) -> tuple[int, int]:
 def _recover(run: Simulation, survivor: Machine, founders: list[Machine]) -> None:
     recover(survivor.config, lambda _: None)
     run.history.forget_cluster()
+
     for machine in run.members():
         machine.dead = machine not in founders
         machine.ready = False
+
     for machine in founders:
         if machine is not survivor:
             machine.lose_disk()

@@ -9,6 +9,7 @@ import multiprocessing
 import time
 import traceback
 from collections import Counter
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -23,6 +24,7 @@ def run_one(seed: int, *, defect: str = "", fault: str = "", verbose: bool = Fal
     """Return the statistics of a schedule, and the report of its failure if it failed."""
     simulation = Simulation(seed, fault=fault, verbose=verbose)
     report = ""
+
     gc.disable()  # finalizers would run at nondeterministic times
     try:
         with DEFECTS[defect].installed() if defect else contextlib.nullcontext():
@@ -35,6 +37,7 @@ def run_one(seed: int, *, defect: str = "", fault: str = "", verbose: bool = Fal
         report = "\n".join((repeat, *notes, traceback.format_exc()[-4000:]))
     finally:
         gc.enable()
+
     counts = {
         "schedules": 1,
         "virtual seconds": round(simulation.world.now),
@@ -53,24 +56,26 @@ def main() -> int:
     parser.add_argument("--fault", choices=faults, help="add this fault to every schedule")
     parser.add_argument("--verbose", action="store_true", help="print all events and server logs of a failure")
     options = parser.parse_args()
+
     began = time.monotonic()
     totals = Counter[str]()
     failures = 0
+
     with contextlib.ExitStack() as stack:
-        each = (
-            stack.enter_context(multiprocessing.get_context("spawn").Pool(options.jobs)).imap
-            if options.jobs > 1
-            else map
-        )
+        map_seeds: Callable[..., Iterable[tuple[Counter[str], str]]] = map
+        if options.jobs > 1:
+            map_seeds = stack.enter_context(multiprocessing.get_context("spawn").Pool(options.jobs)).imap
+
         seeds = range(options.seed, options.seed + options.schedules)
         run = partial(run_one, defect=options.defect, fault=options.fault, verbose=options.verbose)
-        for counts, report in each(run, seeds):
+        for counts, report in map_seeds(run, seeds):
             totals += counts
             if report:
                 print(report, flush=True)
                 failures += 1
                 if failures == _MAX_FAILURES:
                     break
+
     summary = ", ".join(f"{count} {name}" for name, count in sorted(totals.items()))
     print(f"members: {summary}, {failures} violations, {time.monotonic() - began:.1f} s")
     return 1 if failures else 0

@@ -40,11 +40,13 @@ class Changes:
         draw = self._simulation.draw
         ways: list[Callable[[], ConfChange]] = [lambda: ConfChange(ChangeKind.REMOVE, self._pick(conf.voters))]
         ways.append(lambda: ConfChange(ChangeKind.ADD_LEARNER, self._pick(conf.voters)))
+
         if len(conf.voters) + len(conf.learners) < MAX_MEMBERS and self._next <= _MAX_IDS:
             ways += [self._new_voter, self._new_voter, self._new_learner]
         if conf.learners:
             ways.append(lambda: ConfChange(ChangeKind.REMOVE, self._pick(conf.learners)))
             ways += [lambda: ConfChange(ChangeKind.ADD_VOTER, self._pick(conf.learners))] * 2
+
         return ways[draw(len(ways))]()
 
     def _new_voter(self) -> ConfChange:

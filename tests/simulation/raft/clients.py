@@ -89,6 +89,7 @@ class Clients:
         """
         assert member.node is not None
         rules = self._simulation.rules
+
         token = b"leader" + member.id.to_bytes(_WORD, "little")
         earlier = self._pending.get(token)
         if not member.leading or (
@@ -96,6 +97,7 @@ class Clients:
         ):
             self._count += 1
             token = self._count.to_bytes(_WORD, "little")
+
         if member.node.read_index(token):
             self._pending[token] = Read(rules.top, rules.newest, member.id, member.life)
         member.handle()
@@ -114,6 +116,7 @@ class Clients:
         read = self._pending.get(token)
         if read is None:
             return
+
         if index < read.index:
             raise Violation(f"{member} answers a read with index {index}; expected at least {read.index}")
         if member.core.term < read.term:

@@ -60,7 +60,7 @@ class Disk(MemoryStorage):
             self._held = None
 
     def crash(self, in_flight: Ready | None) -> None:
-        """Lose the state that was not synced. A batch that was being written is complete if given as `under_way`."""
+        """Lose the state that was not synced. A batch that was being written is complete if given as `in_flight`."""
         if in_flight is not None:
             self.write(in_flight)
         self._held = None

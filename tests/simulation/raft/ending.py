@@ -38,10 +38,12 @@ class Ending:
         self._stable: tuple[int, int] | None = None  # leader and term, which must no longer change
         self._isolated: Member | None = None  # the member that is isolated
         self._timeout = simulation.shape.election_tick * TICK
+
         simulation.network.cut = set()
         simulation.network.calm = True
         for member in list(simulation.members.values()):  # a starting member may add others
             member.repair()
+
         self._check(None)
 
     def __str__(self) -> str:
@@ -53,14 +55,17 @@ class Ending:
         if self._settled():
             self._check_stability()
             return
+
         if simulation.events.now > self._began + 2 * LATEST + RECOVERY_TIMEOUTS * self._timeout:
             raise Violation(f"the group did not recover after the faults: {simulation.state()}")
+
         leader = self._leader()
         for member in (leader, simulation.some_member()):
             if member is not None and member.node is not None:
                 if not self._written():
                     simulation.clients.write_at(member)
                 simulation.clients.read_at(member)
+
         simulation.events.after(_CHECK_INTERVAL, self._check)
 
     def _written(self) -> bool:
@@ -91,6 +96,7 @@ class Ending:
             return False
         if simulation.clients.reads == self._reads or not self._written():
             return False
+
         insiders = list(simulation.insiders())
         return leader in insiders and all(self._follows(member, leader) for member in insiders)
 
@@ -108,6 +114,7 @@ class Ending:
         assert leader is not None
         self._stable = leader.id, leader.core.term
         simulation.rules.kept(simulation.clients.acknowledged)
+
         core = simulation.shape.core
         voters = simulation.rules.conf.voters
         spare = len(voters) > 2  # the leader keeps its quorum without any other voter
@@ -118,6 +125,7 @@ class Ending:
             self._isolated = isolated = others[simulation.draw(len(others))]
             one = isolated.id
             simulation.network.cut = {pair for other in simulation.members for pair in ((one, other), (other, one))}
+
         simulation.events.after(4 * self._timeout, self._reconnect)
         simulation.events.after(8 * self._timeout, self._finish)
 
@@ -130,6 +138,7 @@ class Ending:
     def _finish(self, _: object) -> None:
         assert self._stable is not None
         leader, term = self._stable
+
         steady = self._simulation.shape.core["check_quorum"]
         for member in self._simulation.insiders():
             if steady and (member.core.leader, member.core.term) != (leader, term):

@@ -79,10 +79,12 @@ class Member:
         """Start with the state on disk, unless it is running."""
         if self.node is not None or self.gone:
             return
+
         disk = self.disk
         settings = Settings(id=self.id, randrange=self._simulation.draw, applied=disk.applied, **self._shape.core)
         self.life += 1
         self.ticks = 0
+
         self.node = node = RaftNode(settings, disk)
         self.core = node._core
         self.applied = disk.applied
@@ -91,8 +93,10 @@ class Member:
         self.commit = disk.applied
         self.term = self.core.term
         self.leading = 0
+
         self._rules.started(self)
         self._rules.observe(self)
+
         self._events.after(TICK * self._chance(), self._tick, self.life)
         self.pump()
 
@@ -141,10 +145,12 @@ class Member:
         if self.paused:
             self._waiting.append((self._tick, life))
             return
+
         self.ticks += 1
         self.node.tick()
         if self.leading:
             self._rules.check_leader(self)
+
         interval = TICK * self.rate
         self._events.after(interval * (1 - _JITTER + 2 * _JITTER * self._chance()), self._tick, life)
         self.handle()
@@ -158,6 +164,7 @@ class Member:
             return
         if self._is_unknown(message.sender) and not unknown_senders.accepts(self.core, message):
             return
+
         kind = message.kind
         if (kind is Kind.HEARTBEAT_RESP or kind is Kind.APP_RESP) and message.term == self.leading:
             self.heard[message.sender] = self.ticks
@@ -168,9 +175,11 @@ class Member:
         """Check the member after any input, and process its Readys unless it waits for more input."""
         if self.node is None:
             return
+
         self._rules.observe(self)
         if self._batching and self._chance() < self._batching:
             return
+
         if self._current_ready is None:
             self.pump()
         else:
@@ -185,6 +194,7 @@ class Member:
             self._take_output(node)
             if self.node is None or not node.has_ready():
                 return
+
             self._current_ready = ready = node.ready()
             self._rules.check_ready(self, ready)
             self._send_checked(ready.messages)
@@ -192,10 +202,12 @@ class Member:
                 self._apply(ready.committed)
             for state in ready.read_states:
                 self._simulation.clients.answered(self, state)
+
             if ready.must_sync:
                 time = (self._shape.disk + self._spread * self._chance()) * self.slow
                 self._events.after(time, self._persisted, self.life)
                 return
+
             if ready.hard_state is not None:
                 self.disk.hold(ready.hard_state)
             self._finish(ready)
@@ -220,12 +232,14 @@ class Member:
         if self.paused:
             self._waiting.append((self._persisted, life))
             return
+
         ready = self._current_ready
         self.disk.write(ready)
         if ready.snapshot is not None:
             self.applied = ready.snapshot.index
             self.conf = ready.snapshot.conf
             self.inside = True  # a member installs only snapshots that contain it
+
         self._finish(ready)
         self.pump()
 
@@ -245,9 +259,11 @@ class Member:
         for entry in entries:
             rules.applied(self, entry)
             self.applied = entry.index
+
             if entry.kind != CONF_CHANGE:
                 self._simulation.clients.applied(self, entry)
                 continue
+
             try:
                 self.conf = node.apply_conf_change(ConfChange.decode(entry.data))
             except ChangeRefused:

@@ -48,14 +48,17 @@ class Network:
             if self.calm:
                 after(shape.latency, self._arrive, message)
                 continue
+
             roll = chance()
             if roll < shape.loss:
                 self._lose(message)
                 continue
+
             delay = shape.latency + shape.spread * chance()
             if roll > 1 - shape.late:
                 delay += chance() * LATEST
             after(delay, self._arrive, message)
+
             if shape.twice and chance() < shape.twice:
                 after(delay + shape.spread * chance() * 3, self._arrive, message)
 

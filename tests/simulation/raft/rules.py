@@ -87,11 +87,13 @@ class Rules:
             if core.term < member.term:
                 raise Violation(f"{member} went back from term {member.term} to {core.term}")
             member.term = core.term
+
         if core.role is Role.LEADER:
             if member.leading != core.term:
                 self._elected(member)
         elif member.leading:
             member.leading = 0
+
         if core.log.committed != member.commit:
             self._committed(member)
 
@@ -101,9 +103,11 @@ class Rules:
         who = (member.id, member.life)
         if self.leaders.setdefault(term, who) != who:
             raise Violation(f"term {term} has two leaders: {self.leaders[term]} and {who}")
+
         member.leading = term
         member.heard = {}
         self.newest = max(self.newest, term)
+
         # The last entry that was committed in an earlier term must be there. All entries before it follow from this.
         last = next((index for earlier, index in reversed(self._commits) if earlier < term), 0)
         if last >= core.log.first_index and not core.log.matches(last, self.terms[last]):
@@ -115,10 +119,12 @@ class Rules:
         commit = log.committed
         if commit < before:
             raise Violation(f"{member} went back from commit {before} to {commit}")
+
         for index in range(self.top + 1, commit + 1):
             self.terms.append(log.term(index))
             if index == commit:
                 self._check_commit(member, index)
+
         term = self.terms[commit]
         if commit >= log.first_index and not log.matches(commit, term):
             raise Violation(f"{member} commits {commit} of term {log.term(commit)}, but the chosen term is {term}")
@@ -130,12 +136,15 @@ class Rules:
         members = self._simulation.members
         if member.leading != term:
             raise Violation(f"{member} commits {index} of term {term} first, but leads term {member.leading}")
+
         voters = member.core.tracker.config.voters
         safe = sum(voter in members and members[voter].disk.has(index, term) for voter in voters)
         if safe <= len(voters) // 2:
             raise Violation(f"{member} commits {index}, which only {safe} of the voters {sorted(voters)} have on disk")
+
         if self._commits and self._commits[-1][0] > term:
             raise Violation(f"term {term} commits {index}, beyond the commits of the later term {self._commits[-1][0]}")
+
         if self._commits and self._commits[-1][0] == term:
             self._commits.pop()
         self._commits.append((term, index))
@@ -151,12 +160,15 @@ class Rules:
         now = member.ticks
         if not core.settings.check_quorum:
             return
+
         heard[member.id] = now
         if core.transferee:
             heard[0] = now  # a transfer gives it another election timeout
+
         since = now - 3 * core.settings.election_tick
         if heard.setdefault(0, now) >= since:
             return
+
         voters = core.tracker.config.voters
         if sum(heard.setdefault(voter, now) >= since for voter in voters) <= len(voters) // 2:
             raise Violation(f"{member} still leads term {core.term} without a majority of {sorted(voters)}")
@@ -200,6 +212,7 @@ class Rules:
         term = message.term
         if disk.hard_state.term < term:
             raise Violation(f"{member} sends term {term}, but its disk has term {disk.hard_state.term}: {message}")
+
         if message.kind is Kind.APP_RESP:
             # In a later term its log may have changed already. The leader then ignores the response.
             if not message.reject and term == member.term:
@@ -215,10 +228,12 @@ class Rules:
         index = message.index
         log = member.core.log
         leader = self._simulation.members.get(message.to)
+
         if index > member.disk.last_index():
             raise Violation(f"{member} acknowledges {index}, but its disk ends at {member.disk.last_index()}")
         if leader is None or leader.leading != message.term:
             return
+
         theirs = leader.core.log
         comparable = max(log.first_index, theirs.first_index) <= index <= log.last_index
         if comparable and not theirs.matches(index, log.term(index)):

@@ -98,12 +98,15 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args(arguments)
+
     began = time.monotonic()
     totals = run(range(options.seed, options.seed + options.schedules), steps=options.steps, jobs=options.jobs)
+
     repeat = f"python -m tests.simulation.raft --schedules 1 --steps {options.steps} --seed"
     for failed, text in sorted(totals.failures)[:PRINTED]:
         print(f"seed {failed}: {repeat} {failed}\n{text}")
     if len(totals.failures) > 1:
         print("failed seeds:", *sorted(seed for seed, _ in totals.failures))
+
     print(f"raft: {totals}, {time.monotonic() - began:.1f} s")
     return 1 if totals.failures else 0

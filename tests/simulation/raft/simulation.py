@@ -58,6 +58,7 @@ class Simulation:
         step = events.step
         while events.steps < self._steps * (1 - _GOOD_SHARE):
             step()
+
         self._ending = Ending(self)
         while not self._ending.over or events.steps < self._steps:
             step()
@@ -68,6 +69,7 @@ class Simulation:
         conf = ConfState(tuple(voters), tuple(learners))
         changes = [ConfChange(ChangeKind.ADD_VOTER, member) for member in voters]
         changes += [ConfChange(ChangeKind.ADD_LEARNER, member) for member in learners]
+
         if self.shape.boot_by_entries:
             entries = [Entry(1, index, CONF_CHANGE, change.encode()) for index, change in enumerate(changes, 1)]
             batch = Ready(entries=entries, hard_state=HardState(1, 0, len(entries)))
@@ -75,10 +77,12 @@ class Simulation:
         else:
             batch = Ready(snapshot=SnapshotMetadata(1, 1, conf), hard_state=HardState(1, 0, 1))
             self.rules.begin([0, 1], conf, 1)
+
         for change in changes:
             self._add(change.id).disk.write(batch)
         for member in self.members.values():
             member.start()
+
         shape = self.shape
         clients = self.clients
         self._often(shape.write_every, clients.write)
@@ -136,6 +140,7 @@ class Simulation:
                 new = self.members.get(other) or self._add(other)
                 new.gone = False
                 self.events.after(5 * self.shape.spread * self.chance(), new.start)
+
         if member.id in known:
             member.inside = True
             member.removed = False

@@ -33,11 +33,13 @@ def swept(make: sweep.Make, wanted: Callable[[sweep.Case], bool] = lambda _: Tru
         if not wanted(case):
             made.world.close()
             continue
+
         try:
             made.run()
         except AssertionError as failure:
             pytest.fail(f"{case}: {failure!r}")
         count += 1
+
     assert count > 500, f"expected more than 500 fault positions, got {count}"
     return count
 

@@ -61,8 +61,10 @@ class CacheScenario(Scenario):
         self._following: dict[int, Program] = {}
         self._known: dict[int, int] = {}
         self._number = 0
+
         self.world.server.listeners.append(self._remember)
         self.world.idle_checks.append(self._caches_are_the_present)
+
         for programs in shape.writers:
             client = self.world.add_client()
             follower = CacheMirror(client.backend, START, END)
@@ -70,6 +72,7 @@ class CacheScenario(Scenario):
             self._following[id(follower)] = client.start(self._follow(follower))
             for _ in range(programs):
                 client.start(self._write(client, follower))
+
         if shape.stranger:
             client = self.world.add_client()
             client.start(self._write(client, None))
@@ -92,6 +95,7 @@ class CacheScenario(Scenario):
                     raise Violation(
                         f"expected {self._stored(revision)} at {revision}; cached {_values(seen)}, reported {reported}"
                     )
+
                 for older in kept:
                     self._differ(follower, older, seen)
                 kept = [*kept[-2:], seen]
@@ -119,6 +123,7 @@ class CacheScenario(Scenario):
         first = KEYS[number % 4]
         second = KEYS[number * 7 // 4 % 4]
         write = Put(first, b"%d" % number)
+
         match number % 5:
             case 0:
                 return [Txn(then=(Delete(first),))]
@@ -140,11 +145,13 @@ class CacheScenario(Scenario):
                 return  # cancelled, so no caller could see it
             if backend.now() > until:
                 raise Violation(f"a cache should have reached revision {revision}, but is at {mirror.revision}")
+
         seen = follower.snapshot
         if _values(seen) != self._stored(seen.revision):
             raise Violation(
                 f"a cache confirmed at {seen.revision} is {_values(seen)}, not {self._stored(seen.revision)}"
             )
+
         self.entered.append(revision)
 
     # --- what must be true

@@ -70,8 +70,10 @@ class CounterScenario(Scenario):
         self._steps = itertools.count(1)
         self._made: dict[int, int | None] = {}  # results by increment, which is unique to each call; None if rejected
         self._never: set[int] = set()  # increments of calls that reported a definite failure
+
         self.world.server.listeners.append(self._hear)
         options = CounterOptions(START, Bounds(None, shape.maximum), shape.ttl)
+
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
@@ -83,8 +85,11 @@ class CounterScenario(Scenario):
         added = 0
         for _ in range(shape.calls):
             step = next(self._steps)
+
+            # Each call adds another power of two, so a change identifies its call.
             by = 2**step
             deadline = backend.now() + shape.call_timeout
+
             try:
                 if shape.swaps and step % shape.swaps == 0:
                     reported = await counter.swap(by.__add__, deadline)
@@ -99,6 +104,7 @@ class CounterScenario(Scenario):
                     raise Violation(f"a call returned {reported}; expected {self._made.get(by)}")
                 self.entered.append(reported)
                 added += 1
+
             await backend.sleep(until=backend.now() + shape.rest)
         return added
 
@@ -123,6 +129,7 @@ class CounterScenario(Scenario):
             fields = event.item.value.split()
             if not key.startswith(KEY):
                 continue
+
             if event.kind is EventKind.DELETE:
                 del self._stored[key]
             elif key != KEY:
@@ -135,6 +142,7 @@ class CounterScenario(Scenario):
                     self._restart(ends)
                 if is_update:
                     self._add(self._stored[key] - self._value)
+
         if self.world.clock.now() < self._ends and (stored := self._sum()) != self._value:
             raise Violation(f"the keys add up to {stored} instead of {self._value}")
 
@@ -149,6 +157,7 @@ class CounterScenario(Scenario):
             raise Violation(f"{by} was added to {self._value}, but no call requested it, or it was applied twice")
         if by in self._never and self._fits(self._value + by):
             raise Violation(f"{by} was added after its call reported that it was not")
+
         self._made[by] = None
         if self._fits(self._value + by):
             self._value = self._made[by] = self._value + by

@@ -42,6 +42,7 @@ class LockScenario(Contention):
         self._written_by: dict[bytes, int] = {}  # the ordinal of the request
         self._deleted_late: list[bytes] = []
         self.world.server.listeners.append(self._record_late_deletions)
+
         for programs in shape.programs:
             client = self.world.add_client()
             for _ in range(programs):
@@ -57,6 +58,7 @@ class LockScenario(Contention):
         message = self.world.net.executing
         if message is None or getattr(message.request, "func", None) != self.world.server.txn:
             return  # a lease has ended
+
         for event in events:
             if event.kind is EventKind.PUT:
                 self._written_by[event.item.key] = message.ordinal

@@ -54,6 +54,7 @@ class SemaphoreScenario(Contention):
         self._demands: dict[bytes, dict[str, int]] = {}  # of every key that has existed
         self.world.server.listeners.append(self._hear)
         self.world.idle_checks.append(self._no_permit_is_free)
+
         demands = itertools.cycle(shape.demands)
         for programs in shape.programs:
             client = self.world.add_client()
@@ -111,12 +112,14 @@ class SemaphoreScenario(Contention):
         server = self.world.server
         now = self.world.clock.now()
         queue = sorted(server.keys(PLACES), key=server.create_revision)
+
         for client in self.world.clients:
             # An idle coroutine that is not watching is pausing before a retry.
             waiting = [ticket.key for ticket in client.keeper.tickets if stands_in_line(ticket)]
             watches = {id(watcher.inbox) for watcher in client.backend.hub.awaited}
             if client.stopped or now < client.cut_until or len(watches) < len(waiting):
                 continue
+
             for key in waiting:
                 if key not in queue or self._all_fit(queue[: queue.index(key) + 1]):
                     raise Violation(f"{key!r} waits although its permits are free or its key is gone")

@@ -65,10 +65,12 @@ class StmScenario(Scenario):
         self._undone: set[bytes] = set()  # transactions that reported a definite failure
         self._marks = 0
         self._broken = ""
+
         server = self.world.server
         for key, value in self._stored.items():
             server.put(key, value)
         server.listeners.append(self._note)
+
         for programs in shape.movers:
             client = self.world.add_client()
             for _ in range(programs):
@@ -93,8 +95,10 @@ class StmScenario(Scenario):
             item = await attempt.get(key)
             has[key] = int(item.value) if item is not None else 0
             await self._think(client)
+
         if self.shape.isolation != "repeatable_reads" and sum(has.values()) != MONEY * 3:
             raise Violation(f"a transaction reads {has}; expected a total of {MONEY * 3}")
+
         if source != target:
             attempt.write(Put(source, b"%d" % (has[source] - 1)))
             attempt.write(Put(target, b"%d" % (has[target] + 1)))
@@ -159,6 +163,7 @@ class StmScenario(Scenario):
                 self._stored[key] = event.item.value
             if key.startswith(DONE):
                 self._times[key] += 1
+
         total = sum(int(self._stored[key]) for key in ACCOUNTS)
         if total != MONEY * 3:
             self._broken = f"the accounts add up to {total}; expected {MONEY * 3}"
@@ -169,6 +174,7 @@ class StmScenario(Scenario):
         """Check the invariants, and that no transaction was applied twice or after it had failed."""
         if self._broken:
             raise Violation(self._broken)
+
         twice = [mark for mark, times in self._times.items() if times > 1]
         wrong = twice + [mark for mark in self._undone if self._times[mark]]
         if wrong:

@@ -72,6 +72,7 @@ class Load:
         now = self._world.clock.now()
         if self._faults_ended == math.inf and self._world.faults_ended:
             self._faults_ended = now
+
         if now > self._faults_ended + RECOVERY_SECONDS and (starved := self._starved()):
             served = dict(sorted((each.index, self._served[each]) for each in starved))
             raise Violation(

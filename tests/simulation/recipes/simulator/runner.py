@@ -118,6 +118,7 @@ def run_many(build: Build, seeds: range) -> Totals:
     was_enabled = gc.isenabled()
     gc.disable()
     gc.freeze()  # avoids rescanning imported modules
+
     try:
         for position, seed in enumerate(seeds):
             run_one(build, seed, totals)
@@ -160,13 +161,16 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     options = parser.parse_args(arguments)
+
     began = time.monotonic()
     totals = run(options.scenario, schedules=options.schedules, seed=options.seed, jobs=options.jobs)
+
     for failed, text in sorted(totals.failures)[:SHOWN]:
         print(
             f"seed {failed}: python -m tests.simulation.recipes {options.scenario} --schedules 1 --seed {failed}"
             f"\n{text}"
         )
+
     print(f"{options.scenario}: {totals}, {time.monotonic() - began:.1f} s")
     return 1 if totals.failures else 0
 

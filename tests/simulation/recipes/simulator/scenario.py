@@ -83,6 +83,8 @@ class Scenario:
             if world.steps > (LOADED_STEP_LIMIT if self.load.callers else self.step_limit):
                 raise Violation(f"the programs do not end within the step limit: {self.left()}")
             self._step()
+
+        # The programs have ended. Without further faults, the rest must settle in time.
         world.budget = 0
         for client in world.clients:
             client.flaky = 0
@@ -91,6 +93,7 @@ class Scenario:
             if world.at_rest or world.clock.now() > until:
                 raise Violation(f"the run does not settle after its programs have ended: {self.left()}")
             self._step()
+
         if self.left_behind:
             raise Violation(f"keys left behind: {self.left_behind}")
         self._check_bounds()
@@ -100,6 +103,7 @@ class Scenario:
         server = self.world.server
         if len(keys := server.keys(b"")) > self.key_limit:
             raise Violation(f"expected at most {self.key_limit} keys, got {keys}")
+
         empty = [lease for lease in server.machine.lessor.ids() if not server.machine.lessor.keys_of(lease)]
         # A grant without a response leaves a lease that its client cannot use.
         if len(empty) > EMPTY_LEASES_PER_CLIENT * len(self.world.clients) + self.world.net.abandoned:
@@ -110,6 +114,7 @@ class Scenario:
         self.check()
         if self.load.callers:
             self.load.check()
+
         failed = self.world.failed
         self.world.failed = None
         if failed is None or failed.error is None:
@@ -128,9 +133,11 @@ class Scenario:
         world = self.world
         if any(message.late or message.write for message in world.net.messages):
             return False
+
         alive = [client for client in world.clients if not client.crashed and not client.closing]
         if any(client.stopped or client.keeper.tickets for client in alive):
             return False
+
         dead = {client.index + 1 for client in world.clients if client not in alive}
         return not any(lease >> 32 in dead for lease in world.server.machine.lessor.ids())
 
