@@ -158,7 +158,9 @@ def _options() -> argparse.Namespace:
 
 def _reason(table: dict[str, str], name: str) -> str:
     """Return the reason why a test is in the table, or an empty string."""
-    return next((why for why, patterns in table.items() if any(fnmatch(name, each) for each in patterns.split())), "")
+    return next(
+        (why for why, patterns in table.items() if any(fnmatch(name, pattern) for pattern in patterns.split())), ""
+    )
 
 
 def _unexpected(results: dict[str, str]) -> list[str]:

@@ -75,7 +75,7 @@ class ConfigMaps:
 
     session: aiohttp.ClientSession
 
-    async def ask(self, method: str, name: str = "", body: object = None, **query: str | int) -> Any:
+    async def request(self, method: str, name: str = "", body: object = None, **query: str | int) -> Any:
         """Send a request for one ConfigMap or for all of them, and return the response.
 
         Raises:
@@ -86,15 +86,15 @@ class ConfigMaps:
 
     async def create(self, name: str) -> Any:
         """Create a ConfigMap."""
-        return await self.ask("POST", body={"metadata": {"name": name}, "data": {"value": "x" * 256}})
+        return await self.request("POST", body={"metadata": {"name": name}, "data": {"value": "x" * 256}})
 
     async def names(self, page: int) -> list[str]:
         """Names of all ConfigMaps, listed in pages of this size."""
         found: list[str] = []
         following = ""
         while True:
-            listed = await self.ask("GET", limit=page, **{"continue": following})
-            found += [each["metadata"]["name"] for each in listed["items"]]
+            listed = await self.request("GET", limit=page, **{"continue": following})
+            found += [item["metadata"]["name"] for item in listed["items"]]
             following = listed["metadata"].get("continue", "")
             if not following:
                 return found
@@ -157,11 +157,11 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
 async def check_conflicts(maps: ConfigMaps) -> None:
     """The second of two updates to the same version is rejected."""
     read = await maps.create("contended")
-    await maps.ask("PUT", "contended", {**read, "data": {"value": "first"}})
+    await maps.request("PUT", "contended", {**read, "data": {"value": "first"}})
     with pytest.raises(aiohttp.ClientResponseError, match="409"):
-        await maps.ask("PUT", "contended", {**read, "data": {"value": "second"}})
-    assert (await maps.ask("GET", "contended"))["data"] == {"value": "first"}
-    await maps.ask("DELETE", "contended")
+        await maps.request("PUT", "contended", {**read, "data": {"value": "second"}})
+    assert (await maps.request("GET", "contended"))["data"] == {"value": "first"}
+    await maps.request("DELETE", "contended")
 
 
 async def by_clients(request: Callable[[str], Awaitable[object]], names: Iterable[str]) -> None:
@@ -183,15 +183,15 @@ async def measure_round(maps: ConfigMaps) -> dict[str, float]:
     read: dict[str, Any] = {}
 
     async def get(name: str) -> None:
-        read[name] = await maps.ask("GET", name)
+        read[name] = await maps.request("GET", name)
 
     async def update(name: str) -> None:
-        await maps.ask("PUT", name, {**read[name], "data": {"value": "y" * 256}})
+        await maps.request("PUT", name, {**read[name], "data": {"value": "y" * 256}})
 
     async def delete(name: str) -> None:
-        await maps.ask("DELETE", name)
+        await maps.request("DELETE", name)
 
-    revision = (await maps.ask("GET"))["metadata"]["resourceVersion"]
+    revision = (await maps.request("GET"))["metadata"]["resourceVersion"]
     watching = asyncio.create_task(maps.changes(revision, 3 * OBJECTS))
     speeds = {}
     for verb, request in {"create": maps.create, "read": get, "update": update, "delete": delete}.items():

@@ -15,15 +15,15 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.process
 
 
-def elect(server: ServerProcess, *words: str) -> Subprocess:
-    return coord("--endpoints", server.endpoint, "elect", *words)
+def elect(server: ServerProcess, *arguments: str) -> Subprocess:
+    return coord("--endpoints", server.endpoint, "elect", *arguments)
 
 
 def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "turns"
-    with elect(server, "-l", name) as looking, elect(server, name, "first") as first:
+    with elect(server, "-l", name) as listener, elect(server, name, "first") as first:
         first.wait_for("first")
-        looking.wait_for("first")
+        listener.wait_for("first")
 
         with elect(server, name, "second", "--ttl", "3") as second:
             with coord_client.connect(server.endpoint) as client:
@@ -33,15 +33,15 @@ def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes
             first.signal(signal.SIGTERM)
             assert first.wait_for_exit() == 143, first.text
             second.wait_for("second")
-            looking.wait_for("second")
+            listener.wait_for("second")
 
             second.signal(signal.SIGINT)
             second.wait_for_exit()
 
-        assert [line for _, line in looking.lines if not line.startswith(name)] == ["first", "second"]
+        assert [line for _, line in listener.lines if not line.startswith(name)] == ["first", "second"]
 
 
-def test_not_in_time_is_code_75_and_lost_is_76(server: ServerProcess, prefix: bytes) -> None:
+def test_a_timeout_exits_with_75_and_lost_leadership_with_76(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "busy"
     with elect(server, name, "first", "--ttl", "2") as first:  # it renews its lease every second
         first.wait_for("first")
@@ -57,11 +57,11 @@ def test_not_in_time_is_code_75_and_lost_is_76(server: ServerProcess, prefix: by
         assert first.wait_for_exit() == 76, first.text
 
 
-def test_json_and_wrong_words(server: ServerProcess, prefix: bytes) -> None:
+def test_listening_prints_json_and_refuses_a_value(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "json"
-    with elect(server, "-l", name, "-w", "json") as looking:
-        looking.wait_for("{")
-        assert json.loads(looking.stdout.lines[0][1]) == {"kvs": [], "count": 0}
+    with elect(server, "-l", name, "-w", "json") as listener:
+        listener.wait_for("{")
+        assert json.loads(listener.stdout.lines[0][1]) == {"kvs": [], "count": 0}
 
     with elect(server, "-l", name, "value") as wrong:
         assert wrong.wait_for_exit() == 2

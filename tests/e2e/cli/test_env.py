@@ -15,7 +15,7 @@ from tests.e2e.support.subprocesses import coord as command
 from tests.support.servers import ServerProcess
 
 # A command that prints its process ID and DB_URL, and exits with 3 on SIGTERM.
-PRINTS = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
+PRINTS_URL = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
 
 # A command that needs two signals to stop. The number of the second one is its exit code.
 STOPS_SLOWLY = """
@@ -41,8 +41,19 @@ def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, 
     client.put("/app/db", "a key with keys below it")
     client.put("/app/secret", b"\xff")
 
-    words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--", "sh", "-c", PRINTS)
-    with command(*words) as process:
+    arguments = (
+        "--endpoints",
+        server.endpoint,
+        "--namespace",
+        prefix.decode(),
+        "env",
+        "/app/",
+        "--",
+        "sh",
+        "-c",
+        PRINTS_URL,
+    )
+    with command(*arguments) as process:
         process.wait_for(f"pid {process.pid} postgres://db1")  # it has replaced the coord process
 
         process.signal(signal.SIGTERM)
@@ -51,8 +62,8 @@ def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, 
 
 def test_it_restarts_a_command_when_a_key_changes(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
     client.put("/app/db/url", "db1")
-    words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
-    with command(*words, "--", "sh", "-c", PRINTS) as process:
+    arguments = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
+    with command(*arguments, "--", "sh", "-c", PRINTS_URL) as process:
         process.wait_for("db1")
 
         client.put("/app/db/url", "db2")
@@ -68,8 +79,8 @@ def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
         with coord.connect(server.endpoint, timeout=20) as client:
             client.put("/app/db/url", "db1")
 
-        words = ("--endpoints", server.endpoint, "env", "/app/", "--restart", "--")
-        with command(*words, "sh", "-c", 'echo "started [$DB_URL] [$LEVEL]"; exec sleep 600') as process:
+        arguments = ("--endpoints", server.endpoint, "env", "/app/", "--restart", "--")
+        with command(*arguments, "sh", "-c", 'echo "started [$DB_URL] [$LEVEL]"; exec sleep 600') as process:
             process.wait_for("[db1] []")
 
             # Keys that the server has lost keep their last values, and do not restart the command.
@@ -89,13 +100,13 @@ def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
                 process.wait_for("[] []")
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda each: each.name)
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda number: number.name)
 def test_a_signal_during_a_restart_ends_it(
     server: ServerProcess, prefix: bytes, client: coord.Client, number: signal.Signals
 ) -> None:
     client.put("/app/db/url", "db1")
-    words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
-    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
+    arguments = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
+    with command(*arguments, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
         process.wait_for("db1")
 
         # The change begins a restart. The signal arrives while the old command is still stopping.
@@ -111,8 +122,8 @@ def test_a_change_does_not_signal_a_command_that_is_stopping(
     server: ServerProcess, prefix: bytes, client: coord.Client
 ) -> None:
     client.put("/app/db/url", "db1")
-    words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
-    with command(*words, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
+    arguments = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
+    with command(*arguments, "--", sys.executable, "-c", STOPS_SLOWLY) as process:
         process.wait_for("db1")
 
         process.signal(signal.SIGTERM)

@@ -27,8 +27,8 @@ from tools.docs.commands import walk
 
 pytestmark = pytest.mark.process
 
-COMMANDS = {" ".join(path[1:]): each for path, each in walk().items() if not isinstance(each, click.Group)}
-EXAMPLES = {name: each.example for name, each in COMMANDS.items() if isinstance(each, Command)}
+COMMANDS = {" ".join(path[1:]): command for path, command in walk().items() if not isinstance(command, click.Group)}
+EXAMPLES = {name: command.example for name, command in COMMANDS.items() if isinstance(command, Command)}
 EXAMPLES["coord"] = "\n".join(TOP_LEVEL_EXAMPLES)
 
 NEEDS_PORTS = ("member", "move-leader", "gateway", "grpc-proxy", "status", "defrag")
@@ -122,7 +122,7 @@ def adapt(example: str, name: str, client: coord.Client, url: str) -> str:
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_example_works(name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for variable in [each for each in os.environ if each.startswith(("COORD_", "ETCD"))]:
+    for variable in [key for key in os.environ if key.startswith(("COORD_", "ETCD"))]:
         monkeypatch.delenv(variable)
     monkeypatch.chdir(tmp_path)
     environment = {

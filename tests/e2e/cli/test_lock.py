@@ -26,10 +26,10 @@ pytestmark = pytest.mark.process
 SAY = str(Path(__file__).parents[1] / "support" / "say.py")
 
 
-def under_lock(server: ServerProcess, name: str, who: str, seconds: float, *options: str) -> Subprocess:
-    """Start `coord lock` with a command that prints "in WHO PID", sleeps for `seconds`, and prints "out WHO"."""
-    words = ("--endpoints", server.endpoint, "lock", *options, name, "--", sys.executable, SAY, who, str(seconds))
-    return coord(*words)
+def under_lock(server: ServerProcess, name: str, label: str, seconds: float, *options: str) -> Subprocess:
+    """Start `coord lock` with a command that prints "in LABEL PID", sleeps for `seconds`, and prints "out LABEL"."""
+    arguments = ("--endpoints", server.endpoint, "lock", *options, name, "--", sys.executable, SAY, label, str(seconds))
+    return coord(*arguments)
 
 
 def contenders(server: ServerProcess, name: str) -> int:
@@ -82,7 +82,7 @@ def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, p
 
 def test_environment_and_exit_code_of_the_command(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "env"
-    words = (
+    arguments = (
         "--endpoints",
         server.endpoint,
         "lock",
@@ -92,7 +92,7 @@ def test_environment_and_exit_code_of_the_command(server: ServerProcess, prefix:
         "-c",
         "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 7",
     )
-    with coord(*words) as process:
+    with coord(*arguments) as process:
         assert process.wait_for_exit() == 7
         key, fence = process.stdout.text.split()
         assert key.startswith(name + "/")
@@ -187,8 +187,8 @@ def test_the_command_is_ended_before_the_lease_expires(
 def test_all_processes_of_the_command_are_ended(number: int, server: ServerProcess, prefix: bytes) -> None:
     """A shell exits immediately on SIGTERM. Its children must not keep running once the next owner has the lock."""
     name = prefix.decode() + f"family-{number}"
-    family = "sleep 60 & setsid sleep 60 & echo ready; sh -c 'sleep 60; sleep 60'; echo more"
-    with coord("--endpoints", server.endpoint, "lock", name, "--", "sh", "-c", family) as holder:
+    script = "sleep 60 & setsid sleep 60 & echo ready; sh -c 'sleep 60; sleep 60'; echo more"
+    with coord("--endpoints", server.endpoint, "lock", name, "--", "sh", "-c", script) as holder:
         holder.wait_for("ready")
         until(lambda: len(processes_under(name)) == 6, "the launcher, two shells and three others to run")
 
@@ -202,11 +202,13 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
 
 
 def test_processes_that_ignore_sigterm_are_killed() -> None:
-    launching = (
+    launcher_code = (
         "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
         "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
     )
-    with python(launching, "sh", "-c", "sh -c 'trap \"\" TERM; echo pid $$; sleep 60; sleep 60' & wait") as launcher:
+    with python(
+        launcher_code, "sh", "-c", "sh -c 'trap \"\" TERM; echo pid $$; sleep 60; sleep 60' & wait"
+    ) as launcher:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGTERM)
         assert launcher.wait_for_exit(10) == 128 + signal.SIGTERM
@@ -215,7 +217,7 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
 
 
 def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
-    launching = (
+    launcher_code = (
         "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
         "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
     )
@@ -223,7 +225,7 @@ def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
         "trap 'caught=1' INT; sleep 60 >/dev/null 2>&1 & echo pid $!;"
         'until [ "$caught" ]; do sleep 0.05; done; sleep 1; exit 3'
     )
-    with python(launching, "sh", "-c", script) as launcher:
+    with python(launcher_code, "sh", "-c", script) as launcher:
         launcher.wait_for("pid")
         launcher.signal(signal.SIGINT)
         assert launcher.wait_for_exit(10) == 3
@@ -277,7 +279,7 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
     one, two = (prefix.decode() + name for name in ("shop/a", "shop/b"))
     with coord_client.connect(server.endpoint) as first, coord_client.connect(server.endpoint) as second:
         held = [first.lock(one).acquire(), second.rlock(two, owner="job-7").acquire()]
-        with under_lock(server, one, "c", 0.0) as waits:
+        with under_lock(server, one, "c", 0.0) as waiter:
             until(lambda: contenders(server, one) == 2, "it stands in the queue")
 
             with coord("--endpoints", server.endpoint, "locks", prefix.decode()) as listed:
@@ -290,12 +292,12 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
                 assert listed.wait_for_exit() == 0, listed.text
                 reported = json.loads(listed.stdout.lines[0][1])
-                assert [each["name"] for each in reported["locks"]] == [one, two]
-                assert [each["holds"] for each in reported["locks"][0]["contenders"]] == [True, False]
+                assert [lock["name"] for lock in reported["locks"]] == [one, two]
+                assert [contender["holds"] for contender in reported["locks"][0]["contenders"]] == [True, False]
                 assert reported["cycles"] == []
 
             held[0].release()
-            assert waits.wait_for_exit() == 0, waits.text
+            assert waiter.wait_for_exit() == 0, waiter.text
         held[1].release()
 
 
@@ -322,9 +324,9 @@ def test_the_command_gets_a_single_signal_for_ctrl_c(server: ServerProcess, pref
 
     # Without exec, the user's shell remains the parent, and some shells exit with 130 however the command handles
     # Ctrl-C.
-    words = f"exec {sys.executable} -m coord --endpoints {server.endpoint} lock {prefix.decode()}tty -- "
+    arguments = f"exec {sys.executable} -m coord --endpoints {server.endpoint} lock {prefix.decode()}tty -- "
 
-    with Subprocess(script, "-qec", f"{words}{sys.executable} {program}", "/dev/null", pipe_stdin=True) as process:
+    with Subprocess(script, "-qec", f"{arguments}{sys.executable} {program}", "/dev/null", pipe_stdin=True) as process:
         process.wait_for("ready")
         process.send_line("\x03")  # Ctrl-C
         process.wait_for("interrupted 1")

@@ -67,7 +67,7 @@ def test_envoys_template(client: coord.Client, tmp_path: Path) -> None:
     with client.register("orders", "10.0.0.7:80", id="1"), client.register("orders", "[::1]:80", id="2", weight=3):
         endpoints = yaml.safe_load(Rendered(client, tmp_path, template[1]).update())["resources"][0]["endpoints"]
 
-    addresses = [each["endpoint"]["address"]["socket_address"] for each in endpoints[0]["lb_endpoints"]]
+    addresses = [endpoint["endpoint"]["address"]["socket_address"] for endpoint in endpoints[0]["lb_endpoints"]]
     assert addresses == [{"address": "10.0.0.7", "port_value": 80}, {"address": "::1", "port_value": 80}]
 
 
@@ -103,7 +103,7 @@ def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_p
     client.put("/app/level", "better")
     retry_until_accepted(lambda: file.wait_for("better\n"), refusals=(RuntimeError,))
     assert (tmp_path / "reloaded").read_text() == "good\nbetter\n"
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "reloaded", "template"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "reloaded", "template"]
 
 
 def test_a_missing_key_is_an_error(client: coord.Client, tmp_path: Path) -> None:
@@ -144,7 +144,7 @@ def test_a_reload_is_recorded_before_the_file_is_replaced(
             Rendered(client, tmp_path, "text", reload=reload).update()
 
     Rendered(client, tmp_path, "text", reload=reload).update()
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["file", "reloaded", "template"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "reloaded", "template"]
 
 
 def test_a_new_file_has_the_permissions_of_the_old_one(
@@ -166,7 +166,7 @@ def test_a_new_file_has_the_permissions_of_the_old_one(
 
 
 @pytest.mark.parametrize(
-    ("words", "reason"),
+    ("arguments", "reason"),
     [
         (("template",), "there is no target for 'template'"),
         (("template", "file", "--check", "true"), "it needs {}"),
@@ -175,7 +175,7 @@ def test_a_new_file_has_the_permissions_of_the_old_one(
     ],
 )
 def test_a_wrong_command_line_exits_with_2(
-    words: tuple[str, ...],
+    arguments: tuple[str, ...],
     reason: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -185,6 +185,6 @@ def test_a_wrong_command_line_exits_with_2(
     Path("broken").write_text("{% for %}")
 
     with pytest.raises(SystemExit) as end:
-        main(["render", *words, "--endpoints", "memory://", "--once"])
+        main(["render", *arguments, "--endpoints", "memory://", "--once"])
     assert end.value.code == 2
     assert reason in capsys.readouterr().err

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize(
-    "words",
+    "arguments",
     [
         ("watch", "a"),
         ("lock", "a"),
@@ -26,8 +26,8 @@ pytestmark = pytest.mark.process
     ],
     ids=" ".join,
 )
-def test_failed_connections_are_reported(words: tuple[str, ...]) -> None:
-    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.5", *words) as process:
+def test_failed_connections_are_reported(arguments: tuple[str, ...]) -> None:
+    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.5", *arguments) as process:
         assert process.wait_for_exit() == 1, process.text
         assert process.text.startswith("Error: ")
         assert process.text.endswith("cannot connect: Connection refused (127.0.0.1:1)")
@@ -42,7 +42,7 @@ def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("words", "reported"),
+    ("arguments", "reported"),
     [
         (("watch", "a", "--", "reload"), "does not run commands"),
         (("get", "a", "--rev", "9223372036854775808"), "9223372036854775807"),
@@ -52,21 +52,23 @@ def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> N
         (("member", "remove", "10000000000000000"), "is not a member id"),
     ],
 )
-def test_invalid_arguments_are_refused(words: tuple[str, ...], reported: str) -> None:
-    with coord("--endpoints", "http://127.0.0.1:1", *words) as process:
+def test_invalid_arguments_are_refused(arguments: tuple[str, ...], reported: str) -> None:
+    with coord("--endpoints", "http://127.0.0.1:1", *arguments) as process:
         assert process.wait_for_exit() == 2, process.text
         assert reported in " ".join(process.text.split())
         assert "Traceback" not in process.text
 
 
 def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
-    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout=500ms", "--cacert", "ca.pem", "get", "a") as it:
-        assert it.wait_for_exit() == 1
-        assert "Connection refused" in it.text
+    with coord(
+        "--endpoints", "http://127.0.0.1:1", "--command-timeout=500ms", "--cacert", "ca.pem", "get", "a"
+    ) as process:
+        assert process.wait_for_exit() == 1
+        assert "Connection refused" in process.text
 
-    with coord("--endpoints", "127.0.0.1:1", "--cacert", "none.pem", "get", "a") as it:
-        assert it.wait_for_exit() == 2
-        assert "cannot read 'none.pem'" in it.text
+    with coord("--endpoints", "127.0.0.1:1", "--cacert", "none.pem", "get", "a") as process:
+        assert process.wait_for_exit() == 2
+        assert "cannot read 'none.pem'" in process.text
 
 
 def test_cluster_start_reports_members_that_die() -> None:

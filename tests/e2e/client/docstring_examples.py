@@ -40,7 +40,9 @@ def check_examples(name: str, examples: list[doctest.Example], monkeypatch: pyte
     # `serving` refuses a process with two ports, and pytest-rerunfailures listens on one in pytest's main process.
     listeners = listening.listeners
     unrelated = listening.listeners()
-    monkeypatch.setattr(listening, "listeners", lambda: [each for each in listeners() if each not in unrelated])
+    monkeypatch.setattr(
+        listening, "listeners", lambda: [listener for listener in listeners() if listener not in unrelated]
+    )
 
     names: dict[str, object] = {"__name__": "__main__"}
     with asyncio.Runner() as runner:

@@ -221,11 +221,11 @@ def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coor
         try:
             supervisor.kill()
             with client.lock("lock", timeout=PATIENCE):
-                until(lambda: not any(alive(each.pid) for each in commands), "the exit of the descendants")
+                until(lambda: not any(alive(child.pid) for child in commands), "the exit of the descendants")
         finally:
-            for each in commands:
+            for child in commands:
                 with contextlib.suppress(psutil.Error):
-                    each.kill()
+                    child.kill()
 
 
 @pytest.mark.parametrize("supervisor_dies", [False, True])
@@ -248,8 +248,8 @@ def test_the_lock_of_a_command_is_not_free_before_it_has_stopped(client: coord.C
             else:
                 supervisor.resume()
                 with client.lock("lock", timeout=PATIENCE):
-                    assert not any(alive(each.pid) for each in commands)
+                    assert not any(alive(child.pid) for child in commands)
         finally:
-            for each in (supervisor, *commands):
-                if each.is_running():
-                    os.kill(each.pid, signal.SIGKILL)
+            for child in (supervisor, *commands):
+                if child.is_running():
+                    os.kill(child.pid, signal.SIGKILL)

@@ -44,7 +44,7 @@ def leader(client: coord.Client, ttl: float, timeout: float = PATIENCE) -> Any:
 def tokens(*recipes: Any) -> list[int]:
     """Acquire all the recipes, release them, and return their fencing tokens."""
     with ExitStack() as stack:
-        return [stack.enter_context(each).fence for each in recipes]
+        return [stack.enter_context(recipe).fence for recipe in recipes]
 
 
 def back_up_while_held(etcd: ServerProcess, client: coord.Client, ttl: float) -> int:
@@ -53,8 +53,8 @@ def back_up_while_held(etcd: ServerProcess, client: coord.Client, ttl: float) ->
     queue.put_many([b"first", b"second"])
 
     with ExitStack() as stack:
-        for each in (*locks(client, ttl), leader(client, ttl), queue.take()):
-            stack.enter_context(each)
+        for recipe in (*locks(client, ttl), leader(client, ttl), queue.take()):
+            stack.enter_context(recipe)
         client.maintenance.snapshot(etcd.home / "backup")
 
     with coord.connect(etcd.endpoint) as other:

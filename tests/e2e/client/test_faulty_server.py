@@ -17,14 +17,14 @@ pytest_plugins = ["pytester"]
 
 @pytest.fixture
 def server() -> Iterator[FaultyServer]:
-    with FaultyServer() as made:
-        yield made
+    with FaultyServer() as faulty:
+        yield faulty
 
 
 @pytest.fixture
 def client(server: FaultyServer) -> Iterator[coord.Client]:
-    with coord.connect(server.url, timeout=5) as made:
-        yield made
+    with coord.connect(server.url, timeout=5) as connected:
+        yield connected
 
 
 def test_an_expired_lease_loses_the_lock(server: FaultyServer, client: coord.Client) -> None:
@@ -143,17 +143,17 @@ def test_drop_token_needs_a_user(server: FaultyServer) -> None:
 
 def test_close_deletes_all_files_and_threads() -> None:
     before = set(threading.enumerate())
-    with FaultyServer() as made, coord.connect(made.url) as client:
+    with FaultyServer() as server, coord.connect(server.url) as client:
         client.put("a", "1")
-        made.restart()
-        home = made._directory
+        server.restart()
+        home = server._directory
 
-    left = [each for each in set(threading.enumerate()) - before if each.is_alive()]
+    left = [thread for thread in set(threading.enumerate()) - before if thread.is_alive()]
     assert not left
     assert not home.exists()
 
     # Closing twice is harmless.
-    made.close()
+    server.close()
 
 
 def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:

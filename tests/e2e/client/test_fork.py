@@ -207,7 +207,7 @@ with coord.connect(endpoint) as client, client.lock("mine") as held:
     )
 
 
-def test_what_the_parent_follows_is_followed_in_the_child(forked_server: ServerProcess) -> None:
+def test_inherited_views_and_configurations_stay_current_in_the_child(forked_server: ServerProcess) -> None:
     """Views are reopened on first use in the child, even by many threads concurrently."""
     run(
         forked_server,

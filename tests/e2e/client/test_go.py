@@ -49,16 +49,18 @@ def peer(program: Path, server: ServerProcess) -> Iterator[Peer]:
     """Starts the Go program in one of its modes. The line "go" makes it release what it holds."""
     with ExitStack() as stack:
 
-        def start(kind: str, name: str, *words: str) -> Subprocess:
-            return stack.enter_context(Subprocess(str(program), kind, server.endpoint, name, *words, pipe_stdin=True))
+        def start(kind: str, name: str, *arguments: str) -> Subprocess:
+            return stack.enter_context(
+                Subprocess(str(program), kind, server.endpoint, name, *arguments, pipe_stdin=True)
+            )
 
         yield start
 
 
 @pytest.fixture
 def client(server: ServerProcess) -> Iterator[coord.Client]:
-    with coord.connect(server.endpoint, timeout=20) as made:
-        yield made
+    with coord.connect(server.endpoint, timeout=20) as connected:
+        yield connected
 
 
 @pytest.fixture
@@ -83,7 +85,7 @@ def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -
         assert held.fence > seen.create_revision
 
 
-def test_they_count_together_and_nothing_is_lost(
+def test_go_and_python_lose_no_increment_under_one_lock(
     client: coord.Client, peer: Peer, server: ServerProcess, name: str
 ) -> None:
     processes = [peer("mutex", name, str(ROUNDS)) for _ in range(2)]
@@ -99,7 +101,7 @@ def test_they_count_together_and_nothing_is_lost(
     assert _contenders(client, name) == 0
 
 
-def test_go_waits_for_our_leader_and_follows_whom_we_follow(client: coord.Client, peer: Peer, name: str) -> None:
+def test_go_waits_for_our_leader_and_observes_the_same_leaders(client: coord.Client, peer: Peer, name: str) -> None:
     election = client.election(name)
     observer = peer("observe", name)
     with election.lead("ours") as leader:
@@ -137,21 +139,21 @@ def test_gos_grpc_resolves_what_ours_registers(client: coord.Client, peer: Peer,
     assert resolver.wait_for_exit() == 0, resolver.text
 
 
-def test_go_does_not_call_who_fails_its_check(client: coord.Client, peer: Peer, name: str) -> None:
-    well = True
+def test_go_does_not_resolve_an_instance_that_fails_its_check(client: coord.Client, peer: Peer, name: str) -> None:
+    healthy = True
     resolver = peer("resolve", name)
     with client.register(
         name,
         "10.0.0.1:80",
         layout="go",
-        check=lambda: well,
+        check=lambda: healthy,
         check_every=0.05,
         check_timeout=0.05,
         check_failures=1,
     ):
         resolver.wait_for("resolved [10.0.0.1:80]")
 
-        well = False
+        healthy = False
         resolver.wait_for("resolved []")
 
 

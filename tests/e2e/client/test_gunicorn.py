@@ -46,7 +46,7 @@ def application(environ, start_response):
 """
 
 
-def ask(port: int) -> dict[str, Any]:
+def get_json(port: int) -> dict[str, Any]:
     """Return the response of whichever worker accepts the request."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
@@ -62,7 +62,7 @@ def leases_of_workers(port: int, number: int) -> dict[int, int]:
     found: dict[int, int] = {}
 
     def answered() -> bool:
-        reported = ask(port)
+        reported = get_json(port)
         assert reported["errors"] == ["LockLost", "ForkedError"]
         assert found.setdefault(reported["pid"], reported["lease"]) == reported["lease"], "a worker keeps its session"
         return sum(alive(pid) for pid in found) == number
@@ -76,11 +76,18 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
     with make_server("bundled") as server:
         server.start()
         port = Port()
-        words = ("-m", "gunicorn", "--preload", "--workers=2", f"--bind=127.0.0.1:{port.number}", f"--chdir={tmp_path}")
+        arguments = (
+            "-m",
+            "gunicorn",
+            "--preload",
+            "--workers=2",
+            f"--bind=127.0.0.1:{port.number}",
+            f"--chdir={tmp_path}",
+        )
         environment = {"COORD_ENDPOINTS": server.endpoint, "COORD_LOCAL": ""}
 
         with (
-            Subprocess(sys.executable, *words, "web:application", environment=environment) as master,
+            Subprocess(sys.executable, *arguments, "web:application", environment=environment) as master,
             coord.connect(server.endpoint, timeout=20) as client,
         ):
             until(lambda: "Booting worker" in master.text, "the workers are there")

@@ -28,13 +28,13 @@ Steps = AsyncIterator[None]
 Scenario = Callable[[Any], Steps]
 
 
-async def do(result: Any) -> Any:
+async def resolve(result: Any) -> Any:
     """Return the result of a call on either API."""
     return await result if inspect.isawaitable(result) else result
 
 
 @asynccontextmanager
-async def using(manager: Any) -> AsyncIterator[Any]:
+async def entering(manager: Any) -> AsyncIterator[Any]:
     """Enter a context manager of either API."""
     if type(manager).__name__.lstrip("_").startswith("Async"):
         async with manager as entered:
@@ -46,12 +46,12 @@ async def using(manager: Any) -> AsyncIterator[Any]:
 
 async def take_turns(client: Any, make: Callable[[], Any]) -> Steps:
     for _ in range(2):
-        async with using(make()) as held:
+        async with entering(make()) as held:
             for _ in range(2):  # late copies arrive before the second read
-                assert await do(client.get(held.key))
+                assert await resolve(client.get(held.key))
     yield
-    async with using(make()) as held:  # waits until a recreated key has been deleted
-        assert (await do(client.range(held.key.rpartition(b"/")[0] + b"/", prefix=True))).count == 1
+    async with entering(make()) as held:  # waits until a recreated key has been deleted
+        assert (await resolve(client.range(held.key.rpartition(b"/")[0] + b"/", prefix=True))).count == 1
 
 
 def lock(client: Any) -> Steps:
@@ -68,105 +68,105 @@ def election(client: Any) -> Steps:
 
 async def other_locks(client: Any) -> Steps:
     shared = client.rwlock("a", timeout=SECONDS)
-    for each in (shared.read(), shared.write(), client.rlock("b"), client.locks("b", "c")):
-        async with using(each) as held:
+    for lock in (shared.read(), shared.write(), client.rlock("b"), client.locks("b", "c")):
+        async with entering(lock) as held:
             held.check()
     yield
-    async with using(shared.write()), using(client.locks("b", "c", timeout=SECONDS)) as held:
+    async with entering(shared.write()), entering(client.locks("b", "c", timeout=SECONDS)) as held:
         held.check()
 
 
 async def handover(client: Any) -> Steps:
-    held = await do(client.lock("a").acquire())
+    held = await resolve(client.lock("a").acquire())
     fence = held.fence
     for _ in range(2):
-        held = await do(client.adopt(await do(held.detach(ttl=SECONDS))).acquire())
+        held = await resolve(client.adopt(await resolve(held.detach(ttl=SECONDS))).acquire())
     yield
-    key = await do(client.get(held.key))
+    key = await resolve(client.get(held.key))
     assert key.create_revision == fence
     assert key.lease == held.lease
-    await do(held.release())
+    await resolve(held.release())
 
 
 async def counter(client: Any) -> Steps:
-    assert [await do(client.counter("a").add()) for _ in range(3)] == [1, 2, 3]
+    assert [await resolve(client.counter("a").add()) for _ in range(3)] == [1, 2, 3]
     yield
-    assert await do(client.counter("a").add()) == 4
+    assert await resolve(client.counter("a").add()) == 4
 
 
 async def rate_limit(client: Any) -> Steps:
     limit = client.rate_limit("a", 3, per="1h")
-    await do(limit.acquire())
-    await do(limit.acquire())
+    await resolve(limit.acquire())
+    await resolve(limit.acquire())
     yield
-    assert int(await do(limit.available())) == 1
+    assert int(await resolve(limit.available())) == 1
 
 
 async def queue(client: Any) -> Steps:
     jobs = client.queue("a")
-    first = await do(jobs.put("first"))
-    await do((await do(jobs.take(timeout=SECONDS))).nack(retry=False))
-    assert await do(jobs.revive(first))
-    job = await do(jobs.take(timeout=SECONDS))
+    first = await resolve(jobs.put("first"))
+    await resolve((await resolve(jobs.take(timeout=SECONDS))).nack(retry=False))
+    assert await resolve(jobs.revive(first))
+    job = await resolve(jobs.take(timeout=SECONDS))
     assert job.id == first
-    await do(job.ack())
-    await do(jobs.put("second"))
+    await resolve(job.ack())
+    await resolve(jobs.put("second"))
     yield
-    assert [await do(each()) for each in (jobs.qsize, jobs.in_progress, jobs.dead)] == [1, [], []]
+    assert [await resolve(query()) for query in (jobs.qsize, jobs.in_progress, jobs.dead)] == [1, [], []]
 
 
 async def topic(client: Any) -> Steps:
     news = client.topic("a")
-    revisions = [await do(news.publish(text)) for text in "ab"]
+    revisions = [await resolve(news.publish(text)) for text in "ab"]
     yield
-    await do(news.publish("c"))
-    async with using(news.subscribe(from_revision=revisions[0])) as messages:
-        assert [(await do(messages.receive(timeout=SECONDS))).text for _ in "abc"] == ["a", "b", "c"]
+    await resolve(news.publish("c"))
+    async with entering(news.subscribe(from_revision=revisions[0])) as messages:
+        assert [(await resolve(messages.receive(timeout=SECONDS))).text for _ in "abc"] == ["a", "b", "c"]
 
 
 async def latch(client: Any) -> Steps:
-    assert [await do(client.latch("a", 5).count_down()) for _ in range(2)] == [4, 3]
+    assert [await resolve(client.latch("a", 5).count_down()) for _ in range(2)] == [4, 3]
     yield
-    assert await do(client.latch("a", 5).count()) == 3
+    assert await resolve(client.latch("a", 5).count()) == 3
 
 
 async def event(client: Any) -> Steps:
-    await do(client.event("a").set())
-    await do(client.event("a").clear())
+    await resolve(client.event("a").set())
+    await resolve(client.event("a").clear())
     yield
-    assert not await do(client.event("a").is_set())
+    assert not await resolve(client.event("a").is_set())
 
 
 async def barriers(client: Any) -> Steps:
     barrier = client.barrier("a", 1)
-    async with using(client.double_barrier("b", 1, timeout=SECONDS)):
-        assert await do(barrier.wait(SECONDS)) == 0
-    await do(barrier.abort())
-    await do(barrier.reset())
+    async with entering(client.double_barrier("b", 1, timeout=SECONDS)):
+        assert await resolve(barrier.wait(SECONDS)) == 0
+    await resolve(barrier.abort())
+    await resolve(barrier.reset())
     yield
-    async with using(client.double_barrier("b", 1, timeout=SECONDS)):
-        assert await do(barrier.wait(SECONDS)) == 0
+    async with entering(client.double_barrier("b", 1, timeout=SECONDS)):
+        assert await resolve(barrier.wait(SECONDS)) == 0
 
 
 async def config(client: Any) -> Steps:
     settings = client.config("a/", defaults={"size": 0})
     for size in "12":
-        await do(settings.update_stored({"size": size}))
+        await resolve(settings.update_stored({"size": size}))
     yield
-    assert len(await do(settings.history())) == 2
-    assert (await do(client.get("a/size"))).text == "2"
+    assert len(await resolve(settings.history())) == 2
+    assert (await resolve(client.get("a/size"))).text == "2"
 
 
 async def single_runs(client: Any) -> Steps:
     jobs = client.once("a"), client.unique("b", period="1h")
     for job in jobs:
-        async with using(job):
+        async with entering(job):
             pass
     yield
-    assert (await do(jobs[0].status())).attempts == 1
+    assert (await resolve(jobs[0].status())).attempts == 1
     for job in jobs:
         with pytest.raises(coord.errors.AlreadyDone):
-            async with using(job):
+            async with entering(job):
                 pass
 
 
@@ -178,30 +178,30 @@ async def every(client: Any) -> Steps:
 
     job = client.every("3650d", name="a")
     task = job.start(run if isinstance(client, coord.aio.Client) else lambda: runs.append(None))
-    await do(client.periodic_job("a").run_now())
+    await resolve(client.periodic_job("a").run_now())
     await eventually(client, job.history, lambda history: history and history[0].outcome.value == "done")
-    await do(task.stop())
+    await resolve(task.stop())
     yield
-    assert len(await do(job.history())) == len(runs)
+    assert len(await resolve(job.history())) == len(runs)
 
 
 async def partitioner(client: Any) -> Steps:
-    async with using(client.partitioner("a", shards=2)) as member:
+    async with entering(client.partitioner("a", shards=2)) as member:
         await eventually(client, lambda: len(member.owned), lambda count: count == 2)
         yield
-        assert all([await do(client.get(shard.key)) for shard in member.owned.values()])
+        assert all([await resolve(client.get(shard.key)) for shard in member.owned.values()])
 
 
 async def progress(client: Any) -> Steps:
-    async with using(client.progress("a", total=4)):
+    async with entering(client.progress("a", total=4)):
         pass
     yield
-    assert (await do(client.progress("a").status())).percent == 100
+    assert (await resolve(client.progress("a").status())).percent == 100
 
 
 async def registration(client: Any) -> Steps:
-    async with using(client.register("a", "127.0.0.1:1")):
-        assert len(await do(client.instances("a"))) == 1
+    async with entering(client.register("a", "127.0.0.1:1")):
+        assert len(await resolve(client.instances("a"))) == 1
     yield
     await eventually(client, lambda: client.instances("a"), lambda instances: not instances)
 
@@ -210,28 +210,30 @@ async def unrecognizable(client: Any) -> Steps:
     """A second attempt of these writes could not tell whether the first one was applied."""
 
     async def add(transaction: Any) -> None:
-        transaction.put("k", (await do(transaction.get("k"))).text + "+")
+        transaction.put("k", (await resolve(transaction.get("k"))).text + "+")
 
     jobs = client.queue("a")
-    first, _ = await do(jobs.put_many(["first", "second"]))
-    assert await do(jobs.discard(first))
-    assert await do(jobs.purge()) == 1
-    await do(client.put("k", ""))
-    await do(client.stm(add if isinstance(client, coord.aio.Client) else lambda each: run_blocking(add(each))))
+    first, _ = await resolve(jobs.put_many(["first", "second"]))
+    assert await resolve(jobs.discard(first))
+    assert await resolve(jobs.purge()) == 1
+    await resolve(client.put("k", ""))
+    await resolve(
+        client.stm(add if isinstance(client, coord.aio.Client) else lambda transaction: run_blocking(add(transaction)))
+    )
     yield
-    assert (await do(client.get("k"))).text == "+"
+    assert (await resolve(client.get("k"))).text == "+"
 
 
 async def eventually(client: Any, read: Callable[[], Any], is_done: Callable[[Any], object]) -> None:
     """Call `read` until `is_done` accepts its result."""
     backend = client._backend
     deadline = backend.now() + SECONDS
-    while not is_done(found := await do(read())):
+    while not is_done(found := await resolve(read())):
         assert backend.now() < deadline, found
         await backend.sleep(until=backend.now() + 0.05)
 
 
-async def play(scenario: Scenario, client: Any, relay: Relay, nth: int) -> bool:
+async def run_scenario(scenario: Scenario, client: Any, relay: Relay, nth: int) -> bool:
     """Run a scenario with its `nth` write withheld. Return False if it has no such write."""
     writes = itertools.count()
     later_requests = itertools.count()
@@ -242,8 +244,8 @@ async def play(scenario: Scenario, client: Any, relay: Relay, nth: int) -> bool:
             relay.deliver_late_copies()
         return request.writes and next(writes) == nth
 
-    async with using(client):
-        await do(client.get("k"))  # the client learns the term
+    async with entering(client):
+        await resolve(client.get("k"))  # the client learns the term
 
         relay.withholds = withholds
         async for _ in scenario(client):
@@ -292,7 +294,7 @@ def test_a_write_that_was_given_up_takes_effect_once(
             connect = coord.connect if kind == "blocking" else coord.aio.connect
             client = connect(relay.url, namespace=b"%s%d/" % (prefix, nth), timeout=SECONDS)
 
-            run = play(scenario, client, relay, nth)
+            run = run_scenario(scenario, client, relay, nth)
             was_withheld = run_blocking(run) if kind == "blocking" else asyncio.run(run)
             if not was_withheld:
                 break

@@ -91,10 +91,14 @@ def servers_of(server: LocalServer) -> list[int]:
     found = []
     for entry in Path("/proc").iterdir():
         try:
-            words = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
+            arguments = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
         except OSError:
             continue
-        if b"coord.server.run.local" in words and os.fsencode(server.directory) in words and alive(int(entry.name)):
+        if (
+            b"coord.server.run.local" in arguments
+            and os.fsencode(server.directory) in arguments
+            and alive(int(entry.name))
+        ):
             found.append(int(entry.name))
     return found
 
@@ -106,18 +110,18 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
 ) -> None:
     monkeypatch.setenv("COORD_LOCAL_IDLE", "0.2")
     rng = random.Random(7)
-    lives = set()
+    pids = set()
 
     for number in range(24):
         # Mostly timed to hit the server just before or during shutdown.
         time.sleep(rng.uniform(0.1, 0.5))
         with coord.connect(timeout=30) as client:
             client.put(f"key-{number:02}", "x")
-            lives.add(pid_of(local))
+            pids.add(pid_of(local))
             assert client.range("key-", prefix=True).count == number + 1
         assert len(servers_of(local)) <= 1
 
-    assert len(lives) > 3, "the server never stopped for idleness, so the race was not run"
+    assert len(pids) > 3, "the server never stopped for idleness, so the race was not run"
 
 
 @pytest.mark.slow
@@ -129,9 +133,9 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
         os.kill(first, signal.SIGKILL)
         until(lambda: local.status().running and pid_of(local) != first, "another server runs")
 
-        heard = len(holder.stdout.lines)
+        lines_before = len(holder.stdout.lines)
         # Eleven seconds is longer than the TTL. Half of that was too short for startup on a busy machine.
-        until(lambda: len(holder.stdout.lines) > heard + 220, "the holder goes on", seconds=60)
+        until(lambda: len(holder.stdout.lines) > lines_before + 220, "the holder goes on", seconds=60)
         assert holder.running, holder.text
 
         with python(HOLD) as waiter:
@@ -145,20 +149,20 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
 def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalServer) -> None:
     """Regression: each client stopped the server that the previous one had started, so it never came up."""
-    hurried = 0
+    timeouts = 0
 
     def put() -> bool:
-        nonlocal hurried
+        nonlocal timeouts
         try:
             with coord.connect(timeout=0.05) as client:
                 client.put("a", "x")
         except (CallTimeout, Unavailable, OutcomeUnknown):
-            hurried += 1
+            timeouts += 1
             return False
         return True
 
     until(put, "the local server answers")
-    assert hurried, "no call timed out while the server was starting"
+    assert timeouts, "no call timed out while the server was starting"
     assert servers_of(local) == [pid_of(local)]
 
 
@@ -211,12 +215,12 @@ def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, lo
 
 
 @pytest.mark.parametrize(
-    "place", ["COORD_LOCAL=0", "COORD_LOCAL=false", "COORD_ENDPOINTS=", "KUBERNETES_SERVICE_HOST=x", "container=x"]
+    "setting", ["COORD_LOCAL=0", "COORD_LOCAL=false", "COORD_ENDPOINTS=", "KUBERNETES_SERVICE_HOST=x", "container=x"]
 )
-def test_it_is_refused_where_it_would_be_a_mistake(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_is_refused_where_it_would_be_a_mistake(setting: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("COORD_LOCAL", "COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
-    name, _, value = place.partition("=")
+    name, _, value = setting.partition("=")
     monkeypatch.setenv(name, value)
 
     reason = {"COORD_LOCAL": "forbids", "COORD_ENDPOINTS": "is set but empty"}.get(name, "other containers")
@@ -224,10 +228,10 @@ def test_it_is_refused_where_it_would_be_a_mistake(place: str, monkeypatch: pyte
         coord.connect()
 
 
-@pytest.mark.parametrize("wish", ["no", "2"])
-def test_coord_local_must_be_a_boolean(wish: str, local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COORD_LOCAL", wish)
-    with pytest.raises(NotConfigured, match=f"COORD_LOCAL must be 1, 0, true or false, not '{wish}'"):
+@pytest.mark.parametrize("value", ["no", "2"])
+def test_coord_local_must_be_a_boolean(value: str, local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COORD_LOCAL", value)
+    with pytest.raises(NotConfigured, match=f"COORD_LOCAL must be 1, 0, true or false, not '{value}'"):
         coord.connect()
     assert not local.directory.exists()
 
@@ -347,15 +351,15 @@ def test_the_error_of_a_failed_start_contains_the_log(local: LocalServer) -> Non
 
 def test_stop_does_not_kill_a_process_that_reuses_an_old_process_id(local: LocalServer) -> None:
     local.directory.mkdir(mode=0o700)
-    with python("import time; time.sleep(60)") as anybody:
-        (local.directory / "server.json").write_text(json.dumps({"pid": anybody.pid}))
+    with python("import time; time.sleep(60)") as unrelated:
+        (local.directory / "server.json").write_text(json.dumps({"pid": unrelated.pid}))
 
         with python(TAKE, str(local.directory)) as starting:
             starting.wait_for("taken")
             assert local.stop() is True
             assert starting.wait_for_exit() == -signal.SIGTERM
 
-        assert anybody.running
+        assert unrelated.running
 
 
 def test_modules_next_to_the_script_do_not_shadow_those_of_the_server(local: LocalServer, tmp_path: Path) -> None:
@@ -370,8 +374,8 @@ def test_modules_next_to_the_script_do_not_shadow_those_of_the_server(local: Loc
 def test_stop_works_after_a_change_of_the_host_name(local: LocalServer) -> None:
     local.ensure()
 
-    facts = json.loads((local.directory / "server.json").read_text())
-    (local.directory / "server.json").write_text(json.dumps({**facts, "host": "before-dhcp"}))
+    info = json.loads((local.directory / "server.json").read_text())
+    (local.directory / "server.json").write_text(json.dumps({**info, "host": "before-dhcp"}))
 
     assert local.stop() is True
 
@@ -382,8 +386,8 @@ def test_a_directory_shared_by_two_hosts_is_reported(local: LocalServer) -> None
 
     with python(TAKE, str(local.directory)) as elsewhere:
         elsewhere.wait_for("taken")
-        facts = json.loads((local.directory / "server.json").read_text())
-        (local.directory / "server.json").write_text(json.dumps({**facts, "host": "node-7"}))
+        info = json.loads((local.directory / "server.json").read_text())
+        (local.directory / "server.json").write_text(json.dumps({**info, "host": "node-7"}))
 
         for call in (local.ensure, local.stop):
             with pytest.raises(LocalServerError, match=r"runs on node-7.*COORD_ENDPOINTS"):

@@ -43,7 +43,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("program", [SERVES, SERVES_ON_ASYNCIO], ids=["blocking", "asyncio"])
 @pytest.mark.parametrize(("ending", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, -signal.SIGINT)])
-def test_a_signal_ends_it_in_order(
+def test_a_signal_deregisters_the_application(
     server: ServerProcess, prefix: bytes, program: str, ending: signal.Signals, code: int
 ) -> None:
     service = f"orders {prefix.decode()} {ending} {hash(program)}"
@@ -86,7 +86,7 @@ with coord.connect(endpoint, timeout=20) as client:
 """
 
 
-def test_an_instance_is_taken_out_before_its_command_is_reported_to_end(server: ServerProcess, prefix: bytes) -> None:
+def test_an_instance_is_deregistered_before_its_command_is_signaled(server: ServerProcess, prefix: bytes) -> None:
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     with command("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--", *program) as process:
         process.wait_for("serving 1")
@@ -98,8 +98,8 @@ def test_an_instance_is_taken_out_before_its_command_is_reported_to_end(server: 
 
 def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, prefix: bytes) -> None:
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
-    words = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
-    with command(*words, "--", *program) as process, coord.connect(server.endpoint, timeout=20) as client:
+    arguments = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
+    with command(*arguments, "--", *program) as process, coord.connect(server.endpoint, timeout=20) as client:
         process.wait_for("serving 1")
 
         process.signal(signal.SIGTERM)

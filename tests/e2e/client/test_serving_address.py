@@ -32,6 +32,6 @@ assert addresses() == ["198.19.0.7:80", "198.19.0.7:80"], addresses()
 
 
 @pytest.mark.linux
-def test_it_is_that_of_the_default_route_or_else_of_the_route_to_the_registry(tmp_path: Path) -> None:
+def test_the_address_is_that_of_the_default_route_or_else_of_the_route_to_the_registry(tmp_path: Path) -> None:
     with Host(tmp_path) as host:
         assert host.succeeds("unshare", "--net", sys.executable, "-c", IN_AN_EMPTY_NETWORK)

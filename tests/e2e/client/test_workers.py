@@ -136,12 +136,12 @@ def wait_for_depth(work: coord.Queue, left: int) -> None:
 
 @pytest.mark.slow
 def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_path: Path) -> None:
-    chance = random.Random(0)
+    rng = random.Random(0)
     faults = Counter[str]()
     styles = ["blocking", "asyncio"] * 4
     with (
         running_cluster("bundled" if server_kind == "cluster" else server_kind) as members,
-        coord.connect(url := ",".join(each.endpoint for each in members), timeout=PATIENCE) as client,
+        coord.connect(url := ",".join(member.endpoint for member in members), timeout=PATIENCE) as client,
     ):
         work = client.queue("work")
 
@@ -156,15 +156,15 @@ def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_p
             wait_for_depth(work, left)
             fault = ("kill", "stop", "restart", "pause", "kill", "stop", "pause")[faults.total() % 7]
             faults[fault] += 1
-            victim = chance.randrange(len(workers))
+            victim = rng.randrange(len(workers))
             worker = workers[victim]
-            assert [each.poll() for each in workers] == [None] * len(workers)
+            assert [process.poll() for process in workers] == [None] * len(workers)
 
             if fault == "restart":
                 leader_of(members).crash()
             elif fault == "pause":
                 worker.send_signal(signal.SIGSTOP)
-                time.sleep(chance.choice((0.5, 3)))  # shorter or longer than the TTL
+                time.sleep(rng.choice((0.5, 3)))  # shorter or longer than the TTL
                 worker.send_signal(signal.SIGCONT)
             else:
                 worker.send_signal(signal.SIGKILL if fault == "kill" else signal.SIGTERM)

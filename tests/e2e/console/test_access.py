@@ -162,14 +162,14 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
     assert all(port.startswith("127.0.0.1:") for port in service["ports"])
 
     (tmp_path / "token").write_text(TOKEN + "\n")
-    words = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
+    arguments = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
 
-    assert "requires --token-file" in run_cli(capsys, *words[:-1])[2]
-    assert "needs a cluster with users" in run_cli(capsys, *words)[2]
+    assert "requires --token-file" in run_cli(capsys, *arguments[:-1])[2]
+    assert "needs a cluster with users" in run_cli(capsys, *arguments)[2]
 
     enable_users(store)
     with subprocess.Popen(
-        [sys.executable, "-m", "coord", *words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        [sys.executable, "-m", "coord", *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as process:
         try:
             assert process.stdout is not None

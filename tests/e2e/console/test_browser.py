@@ -288,7 +288,7 @@ def test_pages_are_accessible(sample, visit):
         found = page.evaluate(run, {})
         page.emulate_media(color_scheme="dark")
         found += page.evaluate(run, {"runOnly": ["color-contrast"]})
-        assert [each for each in found if each["impact"] in ("serious", "critical")] == [], page.url
+        assert [violation for violation in found if violation["impact"] in ("serious", "critical")] == [], page.url
 
     for path in all_pages(client).values():
         query = {"tail": "?q=discount", "history": "?group=members"}.get(path, "")

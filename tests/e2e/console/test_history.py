@@ -148,7 +148,7 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
 
         hold_in_turn(store, "slow")
         paths = ("lock?name=slow", "history?q=slow")
-        until(lambda: all("(pid 400)" in browser.get(each, headers=REFRESH).text for each in paths), "it is followed")
+        until(lambda: all("(pid 400)" in browser.get(path, headers=REFRESH).text for path in paths), "it is followed")
         for path in paths:
             loaded(browser, path)
 

@@ -186,7 +186,7 @@ def test_the_actions_of_queues_jobs_and_services(store):
         assert not mail.depth().queued
 
         confirm("drain?name=orders", reason="migration", duration="1h")
-        assert [(each.instance, bool(each.until)) for each in store.drains("orders").list()] == [(None, True)]
+        assert [(drain.instance, bool(drain.until)) for drain in store.drains("orders").list()] == [(None, True)]
 
 
 def test_pages_show_the_sample_data(store):

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.process
 
 def press(browser, path: str, label: str) -> str:
     """Submit the form whose button has this label, and return the page that follows."""
-    form = next(each for each in re.findall("<form.*?</form>", loaded(browser, path), re.DOTALL) if label in each)
+    form = next(markup for markup in re.findall("<form.*?</form>", loaded(browser, path), re.DOTALL) if label in markup)
     return str(browser.post("values", data=hidden_fields(form)).text)
 
 

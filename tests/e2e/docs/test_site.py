@@ -52,11 +52,11 @@ def public_names() -> Iterator[tuple[str, object]]:
     """Yield the dotted path and the value of everything that the reference must list."""
     for name in FACADES:
         module = importlib.import_module(name)
-        yield from ((f"{name}.{each}", getattr(module, each)) for each in module.__all__)
+        yield from ((f"{name}.{member}", getattr(module, member)) for member in module.__all__)
     for name in MODULES:
-        for each, value in vars(importlib.import_module(name)).items():
-            if not each.startswith("_") and getattr(value, "__module__", None) == name and callable(value):
-                yield f"{name}.{each}", value
+        for member, value in vars(importlib.import_module(name)).items():
+            if not member.startswith("_") and getattr(value, "__module__", None) == name and callable(value):
+                yield f"{name}.{member}", value
 
 
 def public_members(kind: type) -> Iterator[tuple[str, object]]:
@@ -124,7 +124,7 @@ def test_signatures_are_wrapped() -> None:
 
 
 def test_all_options_of_all_commands_are_listed() -> None:
-    options = {option for command in walk().values() for each in command.params for option in each.opts}
+    options = {option for command in walk().values() for parameter in command.params for option in parameter.opts}
     page = pages()["/reference/commands/"]
     report([option for option in options if option[0] == "-" and f"<code>{option}</code>" not in page])
 

@@ -80,5 +80,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line("".join(f"{cell:<18}" for cell in (name, *(rows[name].get(s, "-") for s in SITUATIONS))))
 
     terminalreporter.line("")
-    for each in sorted(reasons):
-        terminalreporter.line(each)
+    for line in sorted(reasons):
+        terminalreporter.line(line)

@@ -27,11 +27,11 @@ def one_migrates(start: Start, lock: coord.Lock, server: ServerProcess, number: 
     with ExitStack() as stack:
         replicas = [stack.enter_context(start()) for _ in range(number)]
         _wait_for_replicas(lock, number)
-        until(lambda: any(each.printed_at("migrating") for each in replicas), "a replica migrates")
+        until(lambda: any(replica.printed_at("migrating") for replica in replicas), "a replica migrates")
 
-        next(each for each in replicas if each.printed_at("migrating")).send_line("go on")
-        assert [each.wait_for_exit() for each in replicas] == [0] * number
-        assert sum(each.text.count("migrating") for each in replicas) == 1
+        next(replica for replica in replicas if replica.printed_at("migrating")).send_line("go on")
+        assert [replica.wait_for_exit() for replica in replicas] == [0] * number
+        assert sum(replica.text.count("migrating") for replica in replicas) == 1
 
     server.kill()  # from now on, the lock cannot be acquired
     with start() as restarted:

@@ -95,7 +95,7 @@ class Shop:
         assert process.running, process.text
 
     def _registered(self, port: int) -> bool:
-        return f"127.0.0.1:{port}" in [each.address for each in self.client.instances("orders")]
+        return f"127.0.0.1:{port}" in [instance.address for instance in self.client.instances("orders")]
 
 
 class Load:
@@ -104,7 +104,7 @@ class Load:
     def __init__(self, call: Call, *methods: str) -> None:
         self._call = call
         self._methods = methods
-        self._answers: list[tuple[str, int]] = []
+        self._responses: list[tuple[str, int]] = []
         self._errors: list[Exception] = []
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=self._run) for _ in range(6)]
@@ -113,16 +113,16 @@ class Load:
         while not self._stop.is_set():
             for method in self._methods:
                 try:
-                    self._answers.append((method, self._call(method)))
+                    self._responses.append((method, self._call(method)))
                 except Exception as error:
                     self._errors.append(error)
                     self._stop.set()
 
     def reaches(self, pids: set[int]) -> None:
         """Wait until each of these processes has served a new request with each method."""
-        start = len(self._answers)
+        start = len(self._responses)
         wanted = {(method, pid) for method in self._methods for pid in pids}
-        until(lambda: self._errors or wanted <= set(self._answers[start:]), f"{wanted} answer")
+        until(lambda: self._errors or wanted <= set(self._responses[start:]), f"{wanted} answer")
         self._check()
 
     def __enter__(self) -> Self:

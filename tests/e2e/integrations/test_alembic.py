@@ -54,8 +54,8 @@ def settings(database: str, tmp_path: Path) -> str:
 @pytest.fixture
 def replica(endpoint: str, settings: str) -> partial[Subprocess]:
     """A command that migrates the database. The caller appends the lock's TTL."""
-    words = (sys.executable, "-c", PROGRAM, settings)
-    return partial(Subprocess, *words, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
+    arguments = (sys.executable, "-c", PROGRAM, settings)
+    return partial(Subprocess, *arguments, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
 
 
 @pytest.fixture
@@ -80,8 +80,8 @@ def test_server_restarted(replica: partial[Subprocess], lock: coord.Lock, server
 
 def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> None:
     """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
-    words = (sys.executable, "-m", "coord.integrations.alembic", settings)
-    start = partial(Subprocess, *words, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
+    arguments = (sys.executable, "-m", "coord.integrations.alembic", settings)
+    start = partial(Subprocess, *arguments, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
     migrating.stopped_while_migrating(start, client)
 
 

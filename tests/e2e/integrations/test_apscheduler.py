@@ -48,8 +48,8 @@ def app(environ, start_response):
 def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Subprocess]:
     """Three processes with the same scheduler."""
     (tmp_path / "shop.py").write_text(SHOP.format(endpoint=endpoint))
-    words = ("-m", "gunicorn", "--workers=3", f"--bind=unix:{tmp_path}/socket", f"--chdir={tmp_path}", "shop:app")
-    with Subprocess(sys.executable, *words) as gunicorn:
+    arguments = ("-m", "gunicorn", "--workers=3", f"--bind=unix:{tmp_path}/socket", f"--chdir={tmp_path}", "shop:app")
+    with Subprocess(sys.executable, *arguments) as gunicorn:
         until(lambda: len(client.election("jobs").candidates()) == 3, "three processes compete")
         yield gunicorn
         gunicorn.signal(signal.SIGTERM)  # also stops its workers
@@ -61,7 +61,7 @@ def runs(workers: Subprocess) -> list[tuple[str, int]]:
     return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.stdout.text)]
 
 
-def until_runs(workers: Subprocess, more: int, other_than: int = 0) -> None:
+def wait_for_runs(workers: Subprocess, more: int, other_than: int = 0) -> None:
     """Wait for `more` runs in processes `other_than` this one, and check that no tick has run twice."""
     before = len(runs(workers))
     until(
@@ -75,33 +75,33 @@ def until_runs(workers: Subprocess, more: int, other_than: int = 0) -> None:
 
 def test_works(workers: Subprocess) -> None:
     """Exactly one of three workers runs each tick."""
-    until_runs(workers, 3)
+    wait_for_runs(workers, 3)
 
 
 def test_holder_killed(workers: Subprocess) -> None:
     """Another worker runs the next ticks."""
-    until_runs(workers, 1)
+    wait_for_runs(workers, 1)
 
     leader = runs(workers)[-1][1]
     os.kill(leader, signal.SIGKILL)
-    until_runs(workers, 2, other_than=leader)
+    wait_for_runs(workers, 2, other_than=leader)
 
 
 def test_server_restarted(workers: Subprocess, server: ServerProcess) -> None:
     """The jobs keep running."""
-    until_runs(workers, 1)
+    wait_for_runs(workers, 1)
 
     server.crash()
-    until_runs(workers, 2)
+    wait_for_runs(workers, 2)
 
 
 def test_clean_shutdown(workers: Subprocess, client: coord.Client) -> None:
     """A leader that exits is replaced immediately. Once all have exited, no lease is left."""
-    until_runs(workers, 1)
+    wait_for_runs(workers, 1)
 
     leader = runs(workers)[-1][1]
     os.kill(leader, signal.SIGTERM)
-    until_runs(workers, 1, other_than=leader)
+    wait_for_runs(workers, 1, other_than=leader)
 
     # A lease whose grant is still in flight at exit may outlive the process, without keys, until it expires.
     until(lambda: len(client.election("jobs").candidates()) == 3, "gunicorn's replacement competes")

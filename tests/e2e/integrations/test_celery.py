@@ -141,8 +141,19 @@ class Shop:
         folders["control_folder"] = str(self.broker / "control")
         self._app = Celery("test", broker="filesystem://", broker_transport_options=folders, set_as_current=False)
 
-    def start(self, *words: str, **environment: str) -> Subprocess:
-        command = (sys.executable, "-m", "celery", "--workdir", str(self.folder), "-A", "shop", *words, "-l", "info")
+    def start(self, *arguments: str, **environment: str) -> Subprocess:
+        command = (
+            sys.executable,
+            "-m",
+            "celery",
+            "--workdir",
+            str(self.folder),
+            "-A",
+            "shop",
+            *arguments,
+            "-l",
+            "info",
+        )
         process = self._stack.enter_context(Subprocess(*command, environment=environment))
         self._stack.callback(kill_group, process.pid)
         return process
@@ -170,7 +181,7 @@ def shop(tmp_path: Path, endpoint: str) -> Iterator[Shop]:
         yield Shop(tmp_path, endpoint, stack)
 
 
-def until_compete(client: coord.Client, count: int) -> None:
+def wait_for_candidates(client: coord.Client, count: int) -> None:
     election = client.election("celery-beat/shop/leader")
     until(lambda: len(election.candidates()) == count, f"{count} beats compete")
 
@@ -182,7 +193,7 @@ SENDS = "Sending due task"
 def test_works(shop: Shop, client: coord.Client) -> None:
     """Only one of two beats sends. Workers respect a lock held elsewhere, and retry a rejected task."""
     beats = [shop.beat(), shop.beat()]
-    until_compete(client, 2)
+    wait_for_candidates(client, 2)
 
     with client.lock("stock"), client.unique("sync-alice"):
         worker = shop.worker()
@@ -195,7 +206,7 @@ def test_works(shop: Shop, client: coord.Client) -> None:
     shop.send("report")
     worker.wait_for("stock is free")
 
-    assert "".join(each.text for each in beats).count(SENDS) == 1
+    assert "".join(beat.text for beat in beats).count(SENDS) == 1
 
 
 @pytest.mark.parametrize("when", ["checked", "recorded"])
@@ -211,11 +222,11 @@ def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, wh
         until(shop.sent, "the other beat sends the task")
 
     first.signal(signal.SIGCONT)
-    until_compete(client, 2)  # the first one has noticed that it is no longer the leader
+    wait_for_candidates(client, 2)  # the first one has noticed that it is no longer the leader
 
-    for each in (first, second):
-        each.signal(signal.SIGTERM)
-        assert each.wait_for_exit() == 0, each.text
+    for beat in (first, second):
+        beat.signal(signal.SIGTERM)
+        assert beat.wait_for_exit() == 0, beat.text
     assert shop.sent() == 1
 
 
@@ -231,9 +242,9 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
     """
     first = shop.beat(PERIOD="0.3")
     second = shop.beat(PERIOD="0.3")
-    until_compete(client, 2)
+    wait_for_candidates(client, 2)
 
-    leader = until(lambda: next((each for each in (first, second) if each.printed_at(SENDS)), None), "one beat sends")
+    leader = until(lambda: next((beat for beat in (first, second) if beat.printed_at(SENDS)), None), "one beat sends")
     other = second if leader is first else first
     leader.kill()
     other.wait_for(SENDS)

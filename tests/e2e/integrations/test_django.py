@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import coord
-from tests.e2e.integrations.web import ONLY_SETTINGS, ask, gunicorn, write
+from tests.e2e.integrations.web import ONLY_SETTINGS, gunicorn, http_get, write
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
@@ -64,8 +64,8 @@ def write_project(folder: Path, url: str, *, ttl: int = 60) -> None:
 
 def follow(folder: Path) -> Subprocess:
     """Start the command, which stores its process ID while it is the leader."""
-    words = ("-m", "django", "follow", "--settings=shop.settings", f"--pythonpath={folder}")
-    return Subprocess(sys.executable, *words, environment=ONLY_SETTINGS)
+    arguments = ("-m", "django", "follow", "--settings=shop.settings", f"--pythonpath={folder}")
+    return Subprocess(sys.executable, *arguments, environment=ONLY_SETTINGS)
 
 
 def leader(client: coord.Client) -> int:
@@ -79,11 +79,11 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     write_project(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop.wsgi") as (_, usual), gunicorn(tmp_path, "shop.wsgi", "--preload") as (_, preloaded):
         for port in (usual, preloaded):
-            assert ask(port, "/reports/7") == (200, "made")
+            assert http_get(port, "/reports/7") == (200, "made")
             with client.lock("/shop/reports/7"):
-                assert ask(port, "/reports/7")[0] == 409
-                assert ask(port, "/reports/8")[0] == 200
-            assert ask(port, "/reports/7")[0] == 200
+                assert http_get(port, "/reports/7")[0] == 409
+                assert http_get(port, "/reports/8")[0] == 200
+            assert http_get(port, "/reports/7")[0] == 200
 
 
 def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
@@ -115,7 +115,7 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
     """After SIGTERM, gunicorn and a LeaderCommand exit cleanly and leave no lease behind."""
     write_project(tmp_path, endpoint)
     with follow(tmp_path) as command, gunicorn(tmp_path, "shop.wsgi", "--preload") as (master, port):
-        assert ask(port, "/reports/7")[0] == 200
+        assert http_get(port, "/reports/7")[0] == 200
         until(lambda: leader(client), "the command leads")
         assert len(client.lease.list()) == 2
 

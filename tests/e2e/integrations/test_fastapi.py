@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import coord
-from tests.e2e.integrations.web import ask, workers, write
+from tests.e2e.integrations.web import http_get, workers, write
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
@@ -47,15 +47,17 @@ def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain:
     """Start uvicorn and wait until all workers are serving and the address is registered."""
     write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
     with closing(Port()) as port:
-        words = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")
-        with workers(*words, environment={"COORD_ADVERTISE": "", "POD_IP": ""}) as uvicorn:
+        arguments = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")
+        with workers(*arguments, environment={"COORD_ADVERTISE": "", "POD_IP": ""}) as uvicorn:
             until(lambda: uvicorn.text.count("startup complete") == number or not uvicorn.running, "all workers serve")
             until(lambda: client.instances("orders") or not uvicorn.running, "it is registered")
-            assert [each.address for each in client.instances("orders")] == [f"127.0.0.1:{port.number}"], uvicorn.text
+            assert [instance.address for instance in client.instances("orders")] == [f"127.0.0.1:{port.number}"], (
+                uvicorn.text
+            )
             yield uvicorn
 
 
-def end(uvicorn: Subprocess) -> None:
+def stop(uvicorn: Subprocess) -> None:
     """Stop uvicorn and its workers with SIGTERM."""
     uvicorn.signal(signal.SIGTERM)
     assert uvicorn.wait_for_exit() in (0, -signal.SIGTERM), uvicorn.text
@@ -81,20 +83,20 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     """Two workers register as one instance, run a job once, see new settings, and return 409 for a held lock."""
     with serving(tmp_path, client, endpoint, number=2) as uvicorn:
         port = port_of(client)
-        status, answer = ask(port, "/reports/monday")
+        status, body = http_get(port, "/reports/monday")
         assert status == 200
-        assert "info" in answer
+        assert "info" in body
 
         with client.lock("reports/monday"):
-            assert ask(port, "/reports/monday")[0] == 409
-            assert ask(port, "/reports/tuesday")[0] == 200
+            assert http_get(port, "/reports/monday")[0] == 409
+            assert http_get(port, "/reports/tuesday")[0] == 200
 
         client.config("/orders/").update({"level": "debug"})
-        changed = answer.replace("info", "debug")
-        until(lambda: ask(port, "/reports/monday")[1] == changed, "the same worker uses the new setting")
+        changed = body.replace("info", "debug")
+        until(lambda: http_get(port, "/reports/monday")[1] == changed, "the same worker uses the new setting")
 
         until(lambda: len(runners(uvicorn)) >= 3, "the job runs")
-        end(uvicorn)
+        stop(uvicorn)
         assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
 
 
@@ -105,11 +107,11 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
         os.kill(first, signal.SIGKILL)
         until(lambda: registered_worker(client) != first, "another worker has registered the address")
 
-        second = until(lambda: next((each for each in runners(uvicorn)[::-1] if each != first), 0), "another runs it")
+        second = until(lambda: next((pid for pid in runners(uvicorn)[::-1] if pid != first), 0), "another runs it")
         os.kill(second, signal.SIGKILL)
         until(lambda: runners(uvicorn)[-1] not in (first, second), "a third one runs it")
 
-        end(uvicorn)
+        stop(uvicorn)
         assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
 
 
@@ -121,7 +123,7 @@ def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, s
         server.crash()
         runs = len(runners(uvicorn))
         until(lambda: len(runners(uvicorn)) > runs, "the job runs")
-        until(lambda: ask(port, "/reports/monday")[0] == 200, "the lock is acquired")
+        until(lambda: http_get(port, "/reports/monday")[0] == 200, "the lock is acquired")
         until(lambda: client.instances("orders"), "the address is registered")
 
 
@@ -135,11 +137,11 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         until(lambda: not client.instances("orders"), "it is deregistered")
         assert ready(port) == (503, False)
 
-        end(uvicorn)  # a second SIGTERM stops the wait for clients
+        stop(uvicorn)  # a second SIGTERM stops the wait for clients
         assert client.lease.list() == ()
 
 
 def ready(port: int) -> tuple[int, bool]:
     """Return the status of /ready, and whether its body says that the application is ready."""
-    status, text = ask(port, "/ready")
+    status, text = http_get(port, "/ready")
     return status, json.loads(text)["ready"]

@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import coord
-from tests.e2e.integrations.web import ask, gunicorn, send, write
+from tests.e2e.integrations.web import gunicorn, http_get, send, write
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -45,7 +45,7 @@ def write_application(folder: Path, url: str, *, ttl: int = 60) -> None:
 
 def wait_until_ready(port: int) -> None:
     """On a busy machine, a worker's first request can take longer than its first probe waits."""
-    until(lambda: ask(port, "/ready")[0] == 200, "it is ready")
+    until(lambda: http_get(port, "/ready")[0] == 200, "it is ready")
 
 
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
@@ -53,16 +53,19 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     write_application(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop:app") as (_, usual), gunicorn(tmp_path, "shop:app", "--preload") as (_, preloaded):
         for port in (usual, preloaded):
-            assert ask(port, "/reports/monday")[0] == 200
+            assert http_get(port, "/reports/monday")[0] == 200
             with client.lock(LOCK):
-                assert ask(port, "/reports/monday")[0] == 409
-                assert ask(port, "/reports/tuesday")[0] == 200
-            assert ask(port, "/reports/monday")[0] == 200
+                assert http_get(port, "/reports/monday")[0] == 409
+                assert http_get(port, "/reports/tuesday")[0] == 200
+            assert http_get(port, "/reports/monday")[0] == 200
             wait_until_ready(port)
 
         with coord.connect(endpoint, namespace="/shop/") as own:
             expected = sorted(f"127.0.0.1:{port}" for port in (usual, preloaded))
-            until(lambda: sorted(each.address for each in own.instances("shop")) == expected, "both are registered")
+            until(
+                lambda: sorted(instance.address for instance in own.instances("shop")) == expected,
+                "both are registered",
+            )
 
 
 def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
@@ -86,7 +89,7 @@ def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: s
         master.signal(signal.SIGHUP)
         until(lambda: workers_seen() == 2, "the worker after the reload has registered")
 
-        assert ask(port, "/reports/monday")[0] == 200
+        assert http_get(port, "/reports/monday")[0] == 200
         until(lambda: workers_seen() == 3, "the worker after the last request has registered")
 
         master.signal(signal.SIGTERM)
@@ -99,10 +102,10 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
     write_application(tmp_path, endpoint, ttl=2)
     with gunicorn(tmp_path, "shop:app", "--preload") as (_, port), closing(send(port, "/reports/monday?wait")):
         holder = until(client.lock(LOCK).holder, "the request holds the lock")
-        assert ask(port, "/reports/monday")[0] == 409
+        assert http_get(port, "/reports/monday")[0] == 409
 
         os.kill(holder.owner.pid, signal.SIGKILL)
-        until(lambda: ask(port, "/reports/monday")[0] == 200, "the lock is free")
+        until(lambda: http_get(port, "/reports/monday")[0] == 200, "the lock is free")
 
 
 def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) -> None:
@@ -111,14 +114,14 @@ def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) 
     with gunicorn(tmp_path, "shop:app", "--workers=1") as (_, port):
 
         def statuses() -> tuple[int, int]:
-            return ask(port, "/reports/monday")[0], ask(port, "/ready")[0]
+            return http_get(port, "/reports/monday")[0], http_get(port, "/ready")[0]
 
         wait_until_ready(port)
         assert statuses() == (200, 200)
 
         server.kill()
         until(lambda: statuses() == (503, 200), "no lock, but still ready")
-        until(lambda: '"connected"' not in ask(port, "/ready")[1], "the body shows the outage")
+        until(lambda: '"connected"' not in http_get(port, "/ready")[1], "the body shows the outage")
         assert statuses() == (503, 200)
 
         server.start()
@@ -129,7 +132,7 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
     """After SIGTERM, gunicorn exits with status 0, and its workers leave no lease behind."""
     write_application(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop:app", "--preload") as (master, port):
-        assert ask(port, "/reports/monday")[0] == 200
+        assert http_get(port, "/reports/monday")[0] == 200
         assert client.lease.list()
 
         master.signal(signal.SIGTERM)

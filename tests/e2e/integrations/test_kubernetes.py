@@ -49,7 +49,7 @@ class Api(BaseHTTPRequestHandler):
         name, _, value = selector.partition("=")
         found = [pod for pod, labels in self.labels.items() if labels.get(name) == value]
         expected = url.path == PODS and "Content-Length" not in self.headers
-        self.answer(expected, {"kind": "PodList", "items": [{"metadata": {"name": pod}} for pod in found]})
+        self.respond(expected, {"kind": "PodList", "items": [{"metadata": {"name": pod}} for pod in found]})
 
     def do_PATCH(self) -> None:
         patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -62,9 +62,9 @@ class Api(BaseHTTPRequestHandler):
                 if value is not None:
                     self.labels[pod][name] = value
 
-        self.answer(known, {"kind": "Pod", "metadata": {"name": pod, "labels": self.labels.get(pod)}})
+        self.respond(known, {"kind": "Pod", "metadata": {"name": pod, "labels": self.labels.get(pod)}})
 
-    def answer(self, known: bool, content: object) -> None:
+    def respond(self, known: bool, content: object) -> None:
         if self.headers["Authorization"] != "Bearer secret":
             self.send_response(401)
         else:

@@ -61,8 +61,8 @@ class Node:
         # The capability lets a non-root user run a Python installed in root's home directory.
         user = [*AS_POSTGRES, "--inh-caps=+dac_override", "--ambient-caps=+dac_override"] if AS_POSTGRES else []
         # When this process dies, Patroni gets SIGTERM: after SIGKILL it would leave PostgreSQL running.
-        words = ["setpriv", *user, "--pdeathsig=TERM", sys.executable, "-m", "patroni", str(self.settings)]
-        self.patroni = Subprocess(*words)
+        arguments = ["setpriv", *user, "--pdeathsig=TERM", sys.executable, "-m", "patroni", str(self.settings)]
+        self.patroni = Subprocess(*arguments)
 
     def query(self, text: LiteralString) -> list[tuple[object, ...]]:
         """Query this server regardless of its role. Return no rows if it does not respond."""

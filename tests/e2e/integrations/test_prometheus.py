@@ -69,7 +69,7 @@ def get(url: str) -> str:
         return str(response.read().decode())
 
 
-def found(discovery: str) -> list[str]:
+def discovered(discovery: str) -> list[str]:
     """Return the addresses that would be reported to Prometheus."""
     return [group["targets"][0] for group in json.loads(get(f"http://{discovery}/"))]
 
@@ -83,12 +83,12 @@ class Prometheus:
     def targets(self) -> dict[tuple[str, str], str]:
         """Health by job and address."""
         active: list[dict[str, Any]] = json.loads(get(f"{self.url}/api/v1/targets"))["data"]["activeTargets"]
-        return {(each["labels"]["job"], each["labels"]["instance"]): each["health"] for each in active}
+        return {(target["labels"]["job"], target["labels"]["instance"]): target["health"] for target in active}
 
     def query(self, expression: str) -> list[dict[str, Any]]:
         """The labels of all series."""
-        answer = json.loads(get(f"{self.url}/api/v1/query?query={expression}"))
-        return [each["metric"] for each in answer["data"]["result"]]
+        response = json.loads(get(f"{self.url}/api/v1/query?query={expression}"))
+        return [series["metric"] for series in response["data"]["result"]]
 
 
 @contextmanager
@@ -130,16 +130,18 @@ def test_works(server: ServerProcess, home: Path) -> None:
             until(lambda: monitor.targets() == expected, "both targets")
 
             held = until(lambda: monitor.query("coord_locks_held==1"), "the metrics")
-            assert {(each["instance"], each["service"], each["kind"]) for each in held} == {(shop, "shop", "lock")}
+            assert {(series["instance"], series["service"], series["kind"]) for series in held} == {
+                (shop, "shop", "lock")
+            }
 
 
 def test_holder_killed(server: ServerProcess) -> None:
     """A killed instance is removed from the targets when its lease expires."""
     with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (process, shop):
-        assert found(discovery) == [shop]
+        assert discovered(discovery) == [shop]
 
         process.kill()
-        until(lambda: not found(discovery), "the instance is gone")
+        until(lambda: not discovered(discovery), "the instance is gone")
         until(lambda: json.loads(Path("targets.json").read_text()) == [], "also in the file")
 
 
@@ -151,21 +153,21 @@ def test_server_restarted(server: ServerProcess, client: coord.Client, home: Pat
 
             server.kill()
             with pytest.raises(urllib.error.HTTPError, match="503"):
-                found(discovery)
+                discovered(discovery)
             until(lambda: "prometheus_sd_http_failures_total 0" not in get(f"{monitor.url}/metrics"), "a failure")
             assert monitor.targets().keys() == {("http", shop), ("file", shop)}
 
         server.start()
         with client.register("shop", "127.0.0.1:1"):
-            until(lambda: sorted(found(discovery)) == ["127.0.0.1:1", shop], "both instances")
+            until(lambda: sorted(discovered(discovery)) == ["127.0.0.1:1", shop], "both instances")
 
 
 def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:
     """After SIGTERM an instance is no longer a target, and its registration and lock are gone."""
     with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (process, shop):
-        assert found(discovery) == [shop]
+        assert discovered(discovery) == [shop]
 
         process.signal(signal.SIGTERM)
         assert process.wait_for_exit() == 143
-        assert found(discovery) == []
+        assert discovered(discovery) == []
         assert client.range("", prefix=True).items == ()

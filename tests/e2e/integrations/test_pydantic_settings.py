@@ -49,13 +49,13 @@ class Web:
         self.gunicorn = gunicorn
         self.port = port
 
-    def ask(self) -> dict[str, Any]:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}", timeout=30) as answer:
-            found: dict[str, Any] = json.load(answer)
+    def fetch(self) -> dict[str, Any]:
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}", timeout=30) as response:
+            found: dict[str, Any] = json.load(response)
         return found
 
     def shows(self, **values: object) -> bool:
-        return values.items() <= self.ask().items()
+        return values.items() <= self.fetch().items()
 
 
 @pytest.fixture
@@ -64,10 +64,17 @@ def web(endpoint: str, client: coord.Client, tmp_path: Path) -> Iterator[Web]:
     (tmp_path / "web.py").write_text(APPLICATION)
 
     port = Port()
-    words = ("-m", "gunicorn", "--preload", f"--bind=127.0.0.1:{port.number}", f"--chdir={tmp_path}", "web:application")
+    arguments = (
+        "-m",
+        "gunicorn",
+        "--preload",
+        f"--bind=127.0.0.1:{port.number}",
+        f"--chdir={tmp_path}",
+        "web:application",
+    )
     environment = {"COORD_ENDPOINTS": endpoint, "LEVEL": "environment"}
 
-    with Subprocess(sys.executable, *words, environment=environment) as gunicorn:
+    with Subprocess(sys.executable, *arguments, environment=environment) as gunicorn:
         gunicorn.wait_for("Booting worker")
         yield Web(gunicorn, port.number)
 
@@ -98,9 +105,9 @@ def test_holder_killed(web: Web, client: coord.Client) -> None:
     invalid = "workers: Input should be a valid integer"
     until(lambda: web.gunicorn.text.count(invalid) == 2, "gunicorn and its worker have seen it")
 
-    first = web.ask()["pid"]
+    first = web.fetch()["pid"]
     os.kill(first, signal.SIGKILL)
-    assert web.ask()["pid"] != first
+    assert web.fetch()["pid"] != first
     assert web.shows(workers=3)
 
     client.put("/app/workers", "4")

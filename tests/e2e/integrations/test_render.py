@@ -110,8 +110,8 @@ KINDS = {
 FOLDERS = f"{os.environ['PATH']}{os.pathsep}/usr/sbin"
 
 
-def in_folder(folder: Path, *words: str) -> Subprocess:
-    return Subprocess("sh", "-c", f"cd {folder} && exec {shlex.join(words)}", environment={"PATH": FOLDERS})
+def in_folder(folder: Path, *arguments: str) -> Subprocess:
+    return Subprocess("sh", "-c", f"cd {folder} && exec {shlex.join(arguments)}", environment={"PATH": FOLDERS})
 
 
 class Proxy:
@@ -136,9 +136,9 @@ class Proxy:
             (folder / f"{name}.j2").write_text(self._template(kind.changes | (changes or {})), encoding="utf-8")
             check = f"{kind.check} && sha256sum < {{}} >> {name}.checked"
             render = (sys.executable, "-m", "coord.cli.main", "--endpoints", endpoint, "render")
-            words = (*render, f"{name}.j2", f"{name}.conf", "--check", check)
+            arguments = (*render, f"{name}.j2", f"{name}.conf", "--check", check)
 
-            with in_folder(folder, *words, "--once") as once:  # a proxy does not start without a configuration
+            with in_folder(folder, *arguments, "--once") as once:  # a proxy does not start without a configuration
                 assert once.wait_for_exit() == 0, once.text
 
             self._process = stack.enter_context(in_folder(folder, *kind.start.split()))
@@ -146,7 +146,7 @@ class Proxy:
             until(self._listens, f"{name} listens")
 
             reload = f"sha256sum < {name}.conf >> {name}.reloaded; kill -{kind.reload} {self._process.pid}"
-            self.render = stack.enter_context(in_folder(folder, *words, "--reload", reload, "--pause", "0.2"))
+            self.render = stack.enter_context(in_folder(folder, *arguments, "--reload", reload, "--pause", "0.2"))
             self._stack = stack.pop_all()
 
     def _template(self, changes: dict[str, str]) -> str:
@@ -189,18 +189,18 @@ class Visitor:
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
-        self._leaving = threading.Event()
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run)
-        self.answers: list[str] = []
+        self.responses: list[str] = []
 
     def _run(self) -> None:
-        while not self._leaving.wait(0.005) and len(self.answers) < 100_000:
+        while not self._stopping.wait(0.005) and len(self.responses) < 100_000:
             try:
-                self.answers.append(self.ask())
+                self.responses.append(self.fetch())
             except (OSError, http.client.HTTPException) as error:
-                self.answers.append(repr(error))
+                self.responses.append(repr(error))
 
-    def ask(self) -> str:
+    def fetch(self) -> str:
         """The port of the instance that responded, or the error."""
         connection = http.client.HTTPConnection("127.0.0.1", self._proxy.port, timeout=20)
         try:
@@ -216,24 +216,24 @@ class Visitor:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._leaving.set()
+        self._stopping.set()
         self._thread.join()
 
 
 def all_reach(visitors: list[Visitor], instance: Instance) -> bool:
     """Return whether every visitor has had a response from the instance."""
-    return all(instance.port in each.answers for each in visitors)
+    return all(instance.port in visitor.responses for visitor in visitors)
 
 
 def stop(instance: Instance, visitors: list[Visitor]) -> None:
     """Send SIGTERM. The instance closes its port once no visitor reaches it."""
     instance.signal(signal.SIGTERM)
 
-    seen = [len(each.answers) for each in visitors]
+    seen = [len(visitor.responses) for visitor in visitors]
     until(
         lambda: all(
-            len(each.answers) > before + 20 and instance.port not in each.answers[-20:]
-            for each, before in zip(visitors, seen, strict=True)
+            len(visitor.responses) > before + 20 and instance.port not in visitor.responses[-20:]
+            for visitor, before in zip(visitors, seen, strict=True)
         ),
         "no proxy sends requests to the instance",
     )
@@ -246,7 +246,7 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
     """No request fails while instances start and stop, and only validated configurations are loaded."""
     with ExitStack() as servers, ExitStack() as stack:  # the visitors are stopped first
         instances = [servers.enter_context(Instance(endpoint)) for _ in range(2)]
-        ports = {each.port for each in instances}
+        ports = {instance.port for instance in instances}
         proxies = [stack.enter_context(Proxy(name, endpoint, tmp_path)) for name in KINDS]
         visitors = [stack.enter_context(Visitor(proxy)) for proxy in proxies for _ in range(2)]
 
@@ -259,7 +259,7 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
             instances.append(new)
 
     for visitor in visitors:
-        assert set(visitor.answers) <= ports
+        assert set(visitor.responses) <= ports
     for proxy in proxies:
         reloaded = proxy.hashes("reloaded")
         assert len(reloaded) >= 2
@@ -276,7 +276,7 @@ def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
             killed.kill()
             until(lambda: not proxy.lists(killed), "it is removed")
             assert proxy.lists(other)
-            until(lambda: [Visitor(proxy).ask() for _ in range(4)] == [other.port] * 4, "the other one answers")
+            until(lambda: [Visitor(proxy).fetch() for _ in range(4)] == [other.port] * 4, "the other one answers")
 
 
 def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) -> None:
@@ -285,7 +285,7 @@ def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) 
         assert first.port != second.port
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
             server.kill()
-            assert {Visitor(proxy).ask() for _ in range(4)} == {first.port, second.port}
+            assert {Visitor(proxy).fetch() for _ in range(4)} == {first.port, second.port}
 
             server.start()
             with Instance(endpoint) as new:
@@ -318,13 +318,17 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
 
     def recent() -> list[list[str]]:
         """Wait for 30 more responses, and return their port, worker and level."""
-        before = len(visitor.answers)
-        until(lambda: len(visitor.answers) >= before + 30, "requests are answered")
-        return [each.split() for each in visitor.answers[-30:]]
+        before = len(visitor.responses)
+        until(lambda: len(visitor.responses) >= before + 30, "requests are answered")
+        return [response.split() for response in visitor.responses[-30:]]
 
     def workers() -> dict[str, str]:
         with coord.connect(endpoint, timeout=20) as client:
-            return {each.address: each.metadata["worker"] for each in client.instances("orders") if each.available}
+            return {
+                instance.address: instance.metadata["worker"]
+                for instance in client.instances("orders")
+                if instance.available
+            }
 
     def set_config(**texts: str) -> None:
         with coord.connect(endpoint, timeout=20) as client:
@@ -343,7 +347,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
 
         proxy = stack.enter_context(Proxy("nginx", endpoint, tmp_path, {"proxy_pass": f"{header} proxy_pass"}))
         visitor = stack.enter_context(Visitor(proxy))
-        until(lambda: len({each[0] for each in recent()}) == 2, "both services get requests")
+        until(lambda: len({response[0] for response in recent()}) == 2, "both services get requests")
 
         old_worker = workers()[address]
         kept.signal(signal.SIGHUP)
@@ -353,7 +357,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
 
         with coord.connect(endpoint, timeout=20) as client:
             client.drains("orders").add(f"127.0.0.1:{other_port}", reason="maintenance")
-        until(lambda: {each[0] for each in recent()} == {str(port)}, "the drained service gets no requests")
+        until(lambda: {response[0] for response in recent()} == {str(port)}, "the drained service gets no requests")
         stopped.signal(signal.SIGTERM)
         assert stopped.wait_for_exit() == 0, stopped.text
 
@@ -373,8 +377,8 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         until(lambda: recent()[0][2:] == ["b2"], "changes arrive after the data loss")
 
     expected = re.compile(rf"({port}|{other_port}) \d+ (a1|b1|b2)")
-    assert [each for each in visitor.answers if not expected.fullmatch(each)] == []
-    print(f"{len(visitor.answers)} requests, none failed")
+    assert [response for response in visitor.responses if not expected.fullmatch(response)] == []
+    print(f"{len(visitor.responses)} requests, none failed")
 
 
 def test_clean_shutdown(endpoint: str, tmp_path: Path) -> None:
@@ -384,5 +388,5 @@ def test_clean_shutdown(endpoint: str, tmp_path: Path) -> None:
 
         proxy.render.signal(signal.SIGTERM)
         assert proxy.render.wait_for_exit() == 0, proxy.render.text
-        until(lambda: Visitor(proxy).ask() == instance.port, "it answers")
+        until(lambda: Visitor(proxy).fetch() == instance.port, "it answers")
         assert not list(tmp_path.glob(".*"))

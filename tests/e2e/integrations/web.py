@@ -24,9 +24,9 @@ def write(folder: Path, files: Mapping[str, str]) -> None:
 
 
 @contextmanager
-def workers(*words: str, environment: dict[str, str] | None = None) -> Iterator[Subprocess]:
+def workers(*arguments: str, environment: dict[str, str] | None = None) -> Iterator[Subprocess]:
     """Run a web server with ``python -m …``. Its workers are killed with it, so they are not orphaned."""
-    with Subprocess(sys.executable, "-m", *words, environment={**ONLY_SETTINGS, **(environment or {})}) as master:
+    with Subprocess(sys.executable, "-m", *arguments, environment={**ONLY_SETTINGS, **(environment or {})}) as master:
         try:
             yield master
         finally:
@@ -39,8 +39,15 @@ def gunicorn(folder: Path, application: str, *flags: str) -> Iterator[tuple[Subp
     """gunicorn with two sync workers, and its port."""
     with closing(Port()) as port:
         settings = ("--config", str(folder / "gunicorn.conf.py")) if (folder / "gunicorn.conf.py").exists() else ()
-        words = ("gunicorn", "--workers=2", f"--bind=127.0.0.1:{port.number}", f"--chdir={folder}", *settings, *flags)
-        with workers(*words, application) as master:
+        arguments = (
+            "gunicorn",
+            "--workers=2",
+            f"--bind=127.0.0.1:{port.number}",
+            f"--chdir={folder}",
+            *settings,
+            *flags,
+        )
+        with workers(*arguments, application) as master:
             master.wait_for("Listening at")
             yield master, port.number
 
@@ -52,7 +59,7 @@ def send(port: int, path: str) -> http.client.HTTPConnection:
     return connection
 
 
-def ask(port: int, path: str) -> tuple[int, str]:
+def http_get(port: int, path: str) -> tuple[int, str]:
     """Return the status and body of the response to a GET request."""
     with closing(send(port, path)) as connection:
         response = connection.getresponse()

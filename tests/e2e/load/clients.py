@@ -14,7 +14,7 @@ from coord import Client, ops
 from coord._wire import rpc_pb2
 from coord._wire.methods import WATCH
 from coord.errors import CoordError, LeaseNotFound
-from tests.e2e.load.deliveries import Answer, Change, Told, Written
+from tests.e2e.load.deliveries import Change, Received, Response, Written
 
 PREFIX = b"load/"
 _END = b"load0"
@@ -77,18 +77,18 @@ class Writer:
 
                 value = f"{self._number}-{count}".encode()
                 changes: dict[bytes, bytes | None] = dict.fromkeys(keys[: 3 if count % 3 else 2], value)
-                asked: list[ops.Op] = [ops.put(key, value) for key in changes]
+                operations: list[ops.Op] = [ops.put(key, value) for key in changes]
                 if len(changes) == 2 and count:
-                    asked.append(ops.delete(keys[2]))
+                    operations.append(ops.delete(keys[2]))
                     changes[keys[2]] = None
-                self._write(client, asked, changes)
+                self._write(client, operations, changes)
 
-    def _write(self, client: Client, asked: list[ops.Op], changes: dict[bytes, bytes | None]) -> None:
+    def _write(self, client: Client, operations: list[ops.Op], changes: dict[bytes, bytes | None]) -> None:
         try:
-            done = client.txn().then(*asked).commit()
+            done = client.txn().then(*operations).commit()
         except CoordError:
             return
-        for op, result in zip(asked, done.results, strict=True):
+        for op, result in zip(operations, done.results, strict=True):
             if isinstance(op, ops.Delete) and not getattr(result, "deleted", 0):
                 del changes[op.key]  # applied by an earlier attempt with an unknown outcome
         self.written.append(Written(done.header.revision, changes))
@@ -98,12 +98,12 @@ class Watcher:
     """Watches the range on one member, and resumes after the member fails or the watcher itself drops the stream.
 
     Attributes:
-        told: The responses, in one list per stream.
+        streams: The responses, in one list per stream.
     """
 
     def __init__(self, name: str, target: str, seed: int, *, start: int = 1) -> None:
         """Watch from revision `start`."""
-        self.told: list[Told] = []
+        self.streams: list[Received] = []
         self._name = name
         self._target = target
         self._random = random.Random(seed)
@@ -130,17 +130,17 @@ class Watcher:
         with grpc.insecure_channel(self._target, options=_OPTIONS) as channel:
             open_stream = channel.stream_stream(WATCH.path, WATCH.request.SerializeToString, WATCH.response.FromString)
             while not stop.is_set():
-                told = Told(self._name, self._next)
-                self.told.append(told)
+                stream = Received(self._name, self._next)
+                self.streams.append(stream)
                 try:
-                    self._follow(open_stream, told, stop)
+                    self._follow(open_stream, stream, stop)
                 except grpc.RpcError:
                     stop.wait(0.05)
 
-    def _follow(self, open_stream: Any, told: Told, stop: threading.Event) -> None:
-        asking = _Requests(told.start)
-        retrier = self._random.randrange(20, 200)
-        self._call = call = open_stream(asking)
+    def _follow(self, open_stream: Any, stream: Received, stop: threading.Event) -> None:
+        requests = _Requests(stream.start)
+        responses_before_resuming = self._random.randrange(20, 200)
+        self._call = call = open_stream(requests)
         try:
             for count, response in enumerate(call):
                 if response.created:
@@ -148,17 +148,17 @@ class Watcher:
                 if response.canceled or stop.is_set():
                     return
 
-                told.answers.append(_answer(response))
-                self._next = max([self._next, *(change.revision + 1 for change in told.answers[-1].changes)])
+                stream.responses.append(_response(response))
+                self._next = max([self._next, *(change.revision + 1 for change in stream.responses[-1].changes)])
 
                 if self._random.randrange(8) == 0:
-                    asking.ask_progress()
-                if count > retrier:
+                    requests.request_progress()
+                if count > responses_before_resuming:
                     # A watch may be resumed from any revision, not only from where it stopped.
                     self._next = self._random.randrange(max(self._start, self._next - 200), self._next + 1)
                     return
         finally:
-            asking.end()
+            requests.end()
             call.cancel()
 
 
@@ -171,7 +171,7 @@ class _Requests:
         self._more = threading.Condition()
         self._ended = False
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         """Request a progress notification."""
         with self._more:
             self._waiting.append(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
@@ -193,9 +193,9 @@ class _Requests:
             return self._waiting.pop(0)
 
 
-def _answer(response: Any) -> Answer:
+def _response(response: Any) -> Response:
     changes = tuple(_change(event) for event in response.events)
-    return Answer(response.header.revision, changes)
+    return Response(response.header.revision, changes)
 
 
 def _change(event: Any) -> Change:

@@ -31,7 +31,7 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """One watch response. A response without changes is a progress notification.
 
     Attributes:
@@ -44,54 +44,54 @@ class Answer:
 
 
 @dataclass(slots=True)
-class Told:
+class Received:
     """Everything that one watcher received.
 
     Attributes:
         watcher: A name for error messages.
         start: The requested start revision.
-        answers: The responses, in the order received.
+        responses: The responses, in the order received.
     """
 
     watcher: str
     start: int
-    answers: list[Answer] = field(default_factory=list)
+    responses: list[Response] = field(default_factory=list)
 
     @property
     def changes(self) -> list[Change]:
         """All changes, in the order received."""
-        return [change for answer in self.answers for change in answer.changes]
+        return [change for response in self.responses for change in response.changes]
 
 
-def faults(told: Told, history: Sequence[Change]) -> Iterator[str]:
+def faults(stream: Received, history: Sequence[Change]) -> Iterator[str]:
     """Report the violations seen by one watcher of a range whose full `history` is known."""
-    for fault in (*_order(told), *_wholeness(told, history), *_bookmarks(told, history)):
-        yield f"{told.watcher} from {told.start}: {fault}"
+    for fault in (*_order(stream), *_completeness(stream, history), *_bookmarks(stream, history)):
+        yield f"{stream.watcher} from {stream.start}: {fault}"
 
 
-def _order(told: Told) -> Iterator[str]:
-    last = told.start - 1
-    for answer in told.answers:
-        revisions = [change.revision for change in answer.changes]
+def _order(stream: Received) -> Iterator[str]:
+    last = stream.start - 1
+    for response in stream.responses:
+        revisions = [change.revision for change in response.changes]
         if revisions and revisions[0] <= last:
             yield f"not ordered: {revisions[0]} came in an answer after {last}"
         if revisions != sorted(revisions):
             yield f"not ordered: one answer brought {revisions}"
-        if revisions and answer.revision < revisions[-1]:
-            yield f"an answer of revision {answer.revision} brought {revisions[-1]}"
+        if revisions and response.revision < revisions[-1]:
+            yield f"an answer of revision {response.revision} brought {revisions[-1]}"
         last = max([last, *revisions])
 
-    times = Counter((change.key, change.revision) for change in told.changes)
+    times = Counter((change.key, change.revision) for change in stream.changes)
     for (key, revision), count in times.items():
         if count > 1:
             yield f"not unique: {key!r} at {revision} came {count} times"
 
 
-def _wholeness(told: Told, history: Sequence[Change]) -> Iterator[str]:
+def _completeness(stream: Received, history: Sequence[Change]) -> Iterator[str]:
     """Check that no event is missing, invented or altered between the start and the last revision received."""
-    changes = told.changes
-    last = max((change.revision for change in changes), default=told.start - 1)
-    expected = [change for change in history if told.start <= change.revision <= last]
+    changes = stream.changes
+    last = max((change.revision for change in changes), default=stream.start - 1)
+    expected = [change for change in history if stream.start <= change.revision <= last]
 
     torn = {change.revision for change in expected} & {change.revision for change in changes}
     missing = Counter(expected) - Counter(changes)
@@ -102,21 +102,21 @@ def _wholeness(told: Told, history: Sequence[Change]) -> Iterator[str]:
     for change in Counter(changes) - Counter(expected):
         yield f"never happened so: {change}"
 
-    if not missing and sorted(changes, key=lambda each: each.revision) == changes != expected:
+    if not missing and sorted(changes, key=lambda change: change.revision) == changes != expected:
         yield "not ordered: the changes of a revision came in another order"
 
 
-def _bookmarks(told: Told, history: Sequence[Change]) -> Iterator[str]:
+def _bookmarks(stream: Received, history: Sequence[Change]) -> Iterator[str]:
     """Check that a progress notification is preceded by all events up to its revision."""
     revisions = [change.revision for change in history]
-    come = told.start - 1
-    for answer in told.answers:
-        if answer.changes:
-            come = max(come, *(change.revision for change in answer.changes))
+    received = stream.start - 1
+    for response in stream.responses:
+        if response.changes:
+            received = max(received, *(change.revision for change in response.changes))
             continue
-        following = bisect_left(revisions, come + 1)
-        if following < len(revisions) and revisions[following] <= answer.revision:
-            yield f"a bookmark ahead: at {answer.revision}, but {history[following]} had not come"
+        following = bisect_left(revisions, received + 1)
+        if following < len(revisions) and revisions[following] <= response.revision:
+            yield f"a bookmark ahead: at {response.revision}, but {history[following]} had not come"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +137,10 @@ def lost(written: Sequence[Written], history: Sequence[Change]) -> Iterator[str]
     found: dict[int, dict[bytes, bytes | None]] = {}
     for change in history:
         found.setdefault(change.revision, {})[change.key] = change.value
-    for each in written:
-        if found.get(each.revision) != each.changes:
-            yield f"acknowledged at {each.revision}: {each.changes}; there is {found.get(each.revision)}"
+    for transaction in written:
+        stored = found.get(transaction.revision)
+        if stored != transaction.changes:
+            yield f"acknowledged at {transaction.revision}: {transaction.changes}; there is {stored}"
 
 
 def out_of_turn(short: Mapping[bytes, bytes], history: Sequence[Change]) -> Iterator[str]:

@@ -55,7 +55,7 @@ class Fleet:
             slot.proxy.start()
 
         for slot in self.members:
-            slot.begin(",".join(f"{each.name}={each.url}" for each in self.members))
+            slot.begin(",".join(f"{peer.name}={peer.url}" for peer in self.members))
 
         for slot in self.members:
             slot.server.wait_ready()

@@ -49,14 +49,14 @@ class Soak:
         self._members = members
         self._random = random.Random(seed)
         self._kill_seconds = kill_seconds
-        self._at = at = ",".join(member.endpoint for member in members)
+        self._endpoints = endpoints = ",".join(member.endpoint for member in members)
         self._inside = threading.Lock()
 
         self._watchers = [Watcher(f"m{number}", member.target, seed + number) for number, member in enumerate(members)]
-        self._recorders = [Recorder(at, "register", number, pause=0.3) for number in range(3)]
-        self._writer = Writer(at, 0)
-        self._leaver = Leaver(at, 2, 6)
-        self._holders = [Holder(at, number, TTL) for number in range(2)]
+        self._recorders = [Recorder(endpoints, "register", number, pause=0.3) for number in range(3)]
+        self._writer = Writer(endpoints, 0)
+        self._leaver = Leaver(endpoints, 2, 6)
+        self._holders = [Holder(endpoints, number, TTL) for number in range(2)]
         self._workers = [Worker(work) for work in (self._kill, self._measure, self._compact, self._lock, self._lock)]
 
     def _kill(self, stop: threading.Event) -> None:
@@ -64,7 +64,7 @@ class Soak:
             victim = self._random.choice(self._members[1:])
 
             if self.kills % 2 == 0:
-                with Client(self._at) as client, contextlib.suppress(CoordError):
+                with Client(self._endpoints) as client, contextlib.suppress(CoordError):
                     client.maintenance.move_leader(client.status(victim.endpoint).header.member_id)
 
             victim.kill()
@@ -77,7 +77,7 @@ class Soak:
             self.megabytes.append(_megabytes(self._members[0]))
 
     def _compact(self, stop: threading.Event) -> None:
-        with Client(self._at) as client:
+        with Client(self._endpoints) as client:
             while not stop.wait(5):
                 revision = min(watcher.position for watcher in self._watchers) - KEPT_REVISIONS
                 if revision > 0:
@@ -86,7 +86,7 @@ class Soak:
                         self.compactions += 1
 
     def _lock(self, stop: threading.Event) -> None:
-        with Client(self._at) as client:
+        with Client(self._endpoints) as client:
             while not stop.wait(0.2):
                 try:
                     with client.lock("soak", ttl=TTL, timeout=30) as held:
@@ -107,7 +107,7 @@ class Soak:
                 for user in (self._writer, self._leaver, *self._holders, *self._recorders, *self._workers):
                     users.callback(user.stop)  # type: ignore[attr-defined]  # they have no common base class
 
-            with Client(self._at) as client:
+            with Client(self._endpoints) as client:
                 until(lambda: not client.range(PREFIX + b"left/", prefix=True).items, "leases to end", 30)
                 last = retry_until_accepted(lambda: client.put(PREFIX + b"end", b"x")).revision
             until(lambda: all(watcher.position >= last for watcher in self._watchers), "watchers at the end", 30)
@@ -117,14 +117,14 @@ class Soak:
         yield from self._check_memory()
 
     def _check_histories(self) -> Iterator[str]:
-        streams = [told for watcher in self._watchers for told in watcher.told]
-        changes = {(change.revision, change.key): change for told in streams for change in told.changes}
+        streams = [stream for watcher in self._watchers for stream in watcher.streams]
+        changes = {(change.revision, change.key): change for stream in streams for change in stream.changes}
         history = sorted(changes.values(), key=lambda change: change.revision)
         revisions = [change.revision for change in history]
 
-        for told in streams:
-            end = max((answer.revision for answer in told.answers), default=0)
-            yield from faults(told, history[bisect_left(revisions, told.start) : bisect_left(revisions, end + 1)])
+        for stream in streams:
+            end = max((response.revision for response in stream.responses), default=0)
+            yield from faults(stream, history[bisect_left(revisions, stream.start) : bisect_left(revisions, end + 1)])
 
         yield from lost(self._writer.written, history)
         yield from out_of_turn(self._leaver.pairs, history)
@@ -144,7 +144,7 @@ class Soak:
     def _check_memory(self) -> Iterator[str]:
         size = len(self.megabytes) // 4
         quarters = [statistics.median(self.megabytes[size * quarter :][:size]) for quarter in range(4)]
-        print("m0: median MB in each quarter of the run:", *(f"{each:.1f}" for each in quarters))
+        print("m0: median MB in each quarter of the run:", *(f"{median:.1f}" for median in quarters))
         if quarters[3] > quarters[1] + ALLOWED_GROWTH_MB:
             yield "the memory of m0 grows"
 

@@ -87,7 +87,7 @@ def filled_server(members: int = 1) -> Iterator[tuple[ServerProcess, coord.Clien
     with running_cluster("bundled", members) as (server, *_), coord.connect(server.endpoint, timeout=60) as client:
         client.put("large", "x" * 1_400_000)
         for part in range(KEYS // 100):
-            client.txn().then(*(put(f"k/{part}/{each}", "x" * 1000) for each in range(100))).commit()
+            client.txn().then(*(put(f"k/{part}/{number}", "x" * 1000) for number in range(100))).commit()
         with socket.create_connection(("127.0.0.1", server.ports[0].number), 60) as greedy:
             yield server, client, greedy
 

@@ -56,7 +56,7 @@ class Cluster:
         done = threading.Event()
         term = self.leader.status().raftTerm
 
-        def keep_asking(wire: Wire) -> float:
+        def keep_requesting(wire: Wire) -> float:
             slowest = 0.0
             with closing(Wire(wire.server)) as own:
                 while not done.wait(0.01):
@@ -71,7 +71,7 @@ class Cluster:
             client.lock("lock", ttl=2) as guard,
             ThreadPoolExecutor() as threads,
         ):
-            others = [threads.submit(keep_asking, wire) for wire in (self.leader, self.follower)]
+            others = [threads.submit(keep_requesting, wire) for wire in (self.leader, self.follower)]
             try:
                 yield
                 self.follower.get(b"other")

@@ -19,29 +19,31 @@ WATCHERS = 100
 LEAVE = 250
 JOIN = 250
 UPDATE = 500
-AT_ONCE = 100  # puts per transaction
+BATCH_SIZE = 100  # puts per transaction
 
 
-def made(number: int, host: str = "first") -> Instance:
+def make_instance(number: int, host: str = "first") -> Instance:
     return new_instance("orders", f"{host}:{number + 1}", metadata={"number": str(number)}, id=f"i{number:05}")
 
 
 async def put(client: Any, instances: list[Instance], lease: int) -> None:
     """Store the instances on one lease, as other processes would."""
-    for at in range(0, len(instances), AT_ONCE):
+    for at in range(0, len(instances), BATCH_SIZE):
         await (
-            client.txn().then(*(Put(each.key, each._encode(), lease) for each in instances[at : at + AT_ONCE])).commit()
+            client.txn()
+            .then(*(Put(instance.key, instance._encode(), lease) for instance in instances[at : at + BATCH_SIZE]))
+            .commit()
         )
 
 
 async def registered(client: Any, number: int) -> Any:
-    instance = made(number)
+    instance = make_instance(number)
     return await client.register(
         "orders", instance.address, metadata=instance.metadata, id=instance.id, ttl=60, timeout=60
     ).open()
 
 
-class Told:
+class ChangeCounter:
     """The changes that a view reported after it was opened."""
 
     def __init__(self) -> None:
@@ -68,27 +70,27 @@ def test_churn_reaches_every_view() -> None:
 
 async def churn(endpoint: str) -> None:
     async with (
-        coord.aio.connect(endpoint, timeout=60) as serves,
-        coord.aio.connect(endpoint, timeout=60) as looks,
+        coord.aio.connect(endpoint, timeout=60) as registrar,
+        coord.aio.connect(endpoint, timeout=60) as observer,
         AsyncExitStack() as views,
         asyncio.TaskGroup() as group,
     ):
-        lease = (await serves.lease.grant(600)).id
-        await put(serves, [made(number) for number in range(LEAVE, INSTANCES)], lease)
-        leaving = await asyncio.gather(*(registered(serves, number) for number in range(LEAVE)))
-        opened = [await views.enter_async_context(looks.discover("orders")) for _ in range(WATCHERS)]
-        told = [Told() for _ in opened]
-        listening = [group.create_task(each.listen(view)) for each, view in zip(told, opened, strict=True)]
+        lease = (await registrar.lease.grant(600)).id
+        await put(registrar, [make_instance(number) for number in range(LEAVE, INSTANCES)], lease)
+        leaving = await asyncio.gather(*(registered(registrar, number) for number in range(LEAVE)))
+        opened = [await views.enter_async_context(observer.discover("orders")) for _ in range(WATCHERS)]
+        counters = [ChangeCounter() for _ in opened]
+        listening = [group.create_task(counter.listen(view)) for counter, view in zip(counters, opened, strict=True)]
 
-        await put(serves, [made(number, "second") for number in range(LEAVE, LEAVE + UPDATE)], lease)
-        await asyncio.gather(*(each.close() for each in leaving))
-        await asyncio.gather(*(registered(serves, INSTANCES + number) for number in range(JOIN)))
-        for each in told:
-            await each.everything.wait()
+        await put(registrar, [make_instance(number, "second") for number in range(LEAVE, LEAVE + UPDATE)], lease)
+        await asyncio.gather(*(registration.close() for registration in leaving))
+        await asyncio.gather(*(registered(registrar, INSTANCES + number) for number in range(JOIN)))
+        for counter in counters:
+            await counter.everything.wait()
 
-        present = await looks.instances("orders")
+        present = await observer.instances("orders")
         assert len(present) == INSTANCES - LEAVE + JOIN
-        assert sum(each.address.startswith("second") for each in present) == UPDATE
+        assert sum(instance.address.startswith("second") for instance in present) == UPDATE
         for view in opened:
             assert view.instances == present
             assert not view.in_panic_mode

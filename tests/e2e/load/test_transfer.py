@@ -91,14 +91,14 @@ def test_a_slow_link_full_of_entries_costs_no_heartbeat() -> None:
 
             # The two values take eight seconds to reach the slow member, which is eight election timeouts.
             slow.proxy.limit_rate(len(VALUE) // 4)
-            was = len(slow.server.log())
+            log_length = len(slow.server.log())
             for number in range(2):
                 client.put(f"bulk/{number}", VALUE)
 
             applied = client.status(leader.server.endpoint).raft_applied_index
             assert client.status(slow.server.endpoint).raft_applied_index < applied
-            with Client(slow.server.endpoint, timeout=60) as asked:
-                retry_until_accepted(lambda: asked.get("bulk/1"))
+            with Client(slow.server.endpoint, timeout=60) as direct:
+                retry_until_accepted(lambda: direct.get("bulk/1"))
 
-            assert "lost the leader" not in slow.server.log()[was:]
+            assert "lost the leader" not in slow.server.log()[log_length:]
             assert client.put("after", "x").header.term == term

@@ -49,9 +49,9 @@ def tls_server(kind: str) -> Iterator[ServerProcess]:
 
 
 @contextmanager
-def program(*words: str) -> Iterator[None]:
+def program(*command: str) -> Iterator[None]:
     """Run a program for the duration of the block."""
-    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield
         finally:
@@ -130,10 +130,13 @@ def test_resuming_a_session_does_not_hide_a_revoked_ca(listening: ServerProcess,
     context = chains.rows["the intermediate CA is revoked"].cert.context(ssl.PROTOCOL_TLS_CLIENT)
     good = chains.good.context(ssl.PROTOCOL_TLS_CLIENT)
 
-    for each, served in ((context, False), (good, True)):
-        each.maximum_version = ssl.TLSVersion.TLSv1_2  # sessions are ready after the handshake
+    for presented, served in ((context, False), (good, True)):
+        presented.maximum_version = ssl.TLSVersion.TLSv1_2  # sessions are ready after the handshake
         sessions: list[ssl.SSLSession | None] = [None]
-        assert [is_served(listening.ports[0].number, each, sessions=sessions) for _ in range(2)] == [served, served]
+        assert [is_served(listening.ports[0].number, presented, sessions=sessions) for _ in range(2)] == [
+            served,
+            served,
+        ]
 
 
 def test_the_last_common_name_is_the_user(server_kind: str, chains: Chains) -> None:

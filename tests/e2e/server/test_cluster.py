@@ -90,11 +90,11 @@ def test_a_member_is_replaced() -> None:
         retry_until_accepted(lambda: client.maintenance.move_leader(added.id))
 
         gone = cluster[0]
-        with Client(gone.endpoint, timeout=20) as asked:
-            number = asked.status().header.member_id
+        with Client(gone.endpoint, timeout=20) as direct:
+            number = direct.status().header.member_id
             # A removed member receives no more messages, but must still learn of its removal and stop.
             left: tuple[ClusterMember, ...] = retry_until_accepted(
-                lambda: asked.maintenance.remove_member(number), refusals=(RequestRefused,)
+                lambda: direct.maintenance.remove_member(number), refusals=(RequestRefused,)
             )
 
         assert number not in {member.id for member in left}
@@ -225,9 +225,9 @@ def first_behind_a_proxy(flags: list[str], seconds: float = 30.0) -> Iterator[tu
         members = [stack.enter_context(ServerProcess("bundled")) for _ in range(3)]
         first = members[0]
         first.peer_url = f"unix://{first.home}/behind"
-        ear = Proxy(f"{first.home}/ear", f"{first.home}/behind")
-        ear.start()
-        stack.callback(ear.stop)
+        inbound = Proxy(f"{first.home}/ear", f"{first.home}/behind")
+        inbound.start()
+        stack.callback(inbound.stop)
 
         urls = [f"unix://{first.home}/ear", *(member.peer_url for member in members[1:])]
         initial = ",".join(f"m{number}={url}" for number, url in enumerate(urls))
@@ -237,31 +237,31 @@ def first_behind_a_proxy(flags: list[str], seconds: float = 30.0) -> Iterator[tu
 
         for member in members:
             member.wait_ready(seconds)
-        yield members, ear
+        yield members, inbound
 
 
 @contextmanager
 def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
     """A member that never leads, the proxy for its inbound traffic, and a client of the other two."""
     with ExitStack() as stack:
-        members, ear = stack.enter_context(first_behind_a_proxy(FAST))
+        members, inbound = stack.enter_context(first_behind_a_proxy(FAST))
         deaf = members[0]
         client = stack.enter_context(Client(endpoints(members[1:]), timeout=20))
         if client.leader() == deaf.target:
             client.maintenance.move_leader(client.status(members[1].endpoint).header.member_id)
-        yield deaf, ear, client
+        yield deaf, inbound, client
 
 
 @pytest.mark.slow
 def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
     """A one-way partition: the member can send but not receive."""
-    with deaf_follower() as (deaf, ear, client):
+    with deaf_follower() as (deaf, inbound, client):
         term = client.put("deaf", "x").header.term
 
-        ear.set_link(Link.DOWN)
+        inbound.set_link(Link.DOWN)
         with Client(deaf.endpoint) as cut_off, pytest.raises(CoordError):
             cut_off.get("deaf", timeout=5)  # for ten election timeouts
-        ear.set_link(Link.UP)
+        inbound.set_link(Link.UP)
         deaf.wait_ready()
 
         assert client.put("deaf", "y").header.term == term
@@ -270,10 +270,10 @@ def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
 @pytest.mark.slow
 def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
     """Regression: its outbound streams predated its removal and were idle, so it never stopped."""
-    with deaf_follower() as (deaf, ear, client):
+    with deaf_follower() as (deaf, inbound, client):
         number = client.status(deaf.endpoint).header.member_id
 
-        ear.set_link(Link.DOWN)
+        inbound.set_link(Link.DOWN)
         client.maintenance.remove_member(number)
         until(lambda: not deaf.running, "the removed member to stop", 30)
 
@@ -313,7 +313,7 @@ def test_a_leader_that_is_removed_hands_over_first() -> None:
 
 
 @pytest.mark.slow
-def test_tests_can_have_a_cluster(coord_cluster: LocalCluster) -> None:
+def test_the_cluster_fixture_can_kill_and_restart_a_member(coord_cluster: LocalCluster) -> None:
     with coord.connect(coord_cluster.url, timeout=20) as client:
         with client.lock("trial"):
             coord_cluster.signal(coord_cluster.members[0], signal.SIGKILL)

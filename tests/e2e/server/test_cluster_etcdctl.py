@@ -43,8 +43,8 @@ class Cluster:
         initial = ",".join(f"{name}={member.peer_url}" for name, member in self.members.items())
         for name, member in self.members.items():
             token = ("--initial-cluster-token", "etcd-cluster-1")
-            words = ("--name", name, *token, "--initial-cluster", initial, "--initial-cluster-state", "new")
-            member.start(flags=words, wait=False)
+            arguments = ("--name", name, *token, "--initial-cluster", initial, "--initial-cluster-state", "new")
+            member.start(flags=arguments, wait=False)
         for member in self.members.values():
             member.wait_ready()
 
@@ -52,29 +52,29 @@ class Cluster:
         for member in self.members.values():
             member.close()
 
-    def etcdctl(self, *words: str, at: Sequence[str] = ()) -> str:
+    def etcdctl(self, *arguments: str, at: Sequence[str] = ()) -> str:
         """Return the output of a successful command, sent to the running members or to those in `at`."""
-        ended = self._run(words, at)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout or ended.stderr  # 3.4 prints the health status here
+        result = self._run(arguments, at)
+        assert result.returncode == 0, result.stderr
+        return result.stdout or result.stderr  # 3.4 prints the health status here
 
-    def refused(self, *words: str, at: Sequence[str] = ()) -> str:
+    def refused(self, *arguments: str, at: Sequence[str] = ()) -> str:
         """Return the output of a failing command."""
-        ended = self._run(words, at)
-        assert ended.returncode != 0, ended.stdout
-        return ended.stderr
+        result = self._run(arguments, at)
+        assert result.returncode != 0, result.stdout
+        return result.stderr
 
-    def _run(self, words: Sequence[str], at: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        asked = [self.members[name] for name in at] or [each for each in self.members.values() if each.running]
-        ended = Etcdctl(self._path, ",".join(each.endpoint for each in asked)).run(*words)
-        said = "".join(line for line in ended.stderr.splitlines(True) if not line.startswith("{"))
-        print(f"$ etcdctl {' '.join(words)}\n{ended.stdout}{said}", end="")
-        return ended
+    def _run(self, arguments: Sequence[str], at: Sequence[str]) -> subprocess.CompletedProcess[str]:
+        targets = [self.members[name] for name in at] or [member for member in self.members.values() if member.running]
+        result = Etcdctl(self._path, ",".join(member.endpoint for member in targets)).run(*arguments)
+        errors = "".join(line for line in result.stderr.splitlines(True) if not line.startswith("{"))
+        print(f"$ etcdctl {' '.join(arguments)}\n{result.stdout}{errors}", end="")
+        return result
 
-    def table(self, *words: str, at: Sequence[str] = ()) -> dict[str, dict[str, str]]:
+    def table(self, *arguments: str, at: Sequence[str] = ()) -> dict[str, dict[str, str]]:
         """The rows of a table by their first column."""
-        shown = self.etcdctl(*words, "-w", "table", at=at).replace("|", "│")  # the format before 3.7
-        rows = [line.strip("│").split("│") for line in shown.splitlines() if "│" in line]
+        output = self.etcdctl(*arguments, "-w", "table", at=at).replace("|", "│")  # the format before 3.7
+        rows = [line.strip("│").split("│") for line in output.splitlines() if "│" in line]
         head, *rest = [[cell.strip() for cell in row] for row in rows]
         return {row[0]: dict(zip(head, row, strict=True)) for row in rest}
 
@@ -97,21 +97,23 @@ class Cluster:
 
     def add(self, name: str, *flags: str, at: Sequence[str] = ()) -> ServerProcess:
         """Run ``member add`` and return the new server, configured with the printed variables but not started."""
-        made = make_server(self.kind)
-        words = ("member", "add", name, f"--peer-urls={made.peer_url}", *flags)
-        shown = works(lambda: self.etcdctl(*words, at=at))  # etcd requires members to have been connected for 5 s
-        assert re.match(r"Member +[0-9a-f]+ added (as learner )?to cluster +[0-9a-f]+\n", shown)
+        server = make_server(self.kind)
+        arguments = ("member", "add", name, f"--peer-urls={server.peer_url}", *flags)
+        output = retry_until_success(
+            lambda: self.etcdctl(*arguments, at=at)
+        )  # etcd requires members to have been connected for 5 s
+        assert re.match(r"Member +[0-9a-f]+ added (as learner )?to cluster +[0-9a-f]+\n", output)
 
-        made.env = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', shown, re.MULTILINE))
-        assert made.env.pop("ETCD_INITIAL_ADVERTISE_PEER_URLS") == made.peer_url  # also passed as a flag
-        assert made.env["ETCD_NAME"] == name
-        assert made.env["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
-        assert f"{name}={made.peer_url}" in made.env["ETCD_INITIAL_CLUSTER"].split(",")
+        server.env = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', output, re.MULTILINE))
+        assert server.env.pop("ETCD_INITIAL_ADVERTISE_PEER_URLS") == server.peer_url  # also passed as a flag
+        assert server.env["ETCD_NAME"] == name
+        assert server.env["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
+        assert f"{name}={server.peer_url}" in server.env["ETCD_INITIAL_CLUSTER"].split(",")
 
-        self.members[name] = made
-        return made
+        self.members[name] = server
+        return server
 
-    def agree(self) -> None:
+    def check_agreement(self) -> None:
         """Check that every member works and has the same keys."""
         for member in self.members.values():
             assert f"{member.endpoint} is healthy" in self.etcdctl("endpoint", "health", "--cluster")
@@ -163,15 +165,15 @@ class Writer:
 
 @pytest.fixture
 def cluster(server_kind: str) -> Iterator[Cluster]:
-    made = Cluster(server_kind)
+    started = Cluster(server_kind)
     try:
-        made.start()
-        yield made
+        started.start()
+        yield started
     finally:
-        made.close()
+        started.close()
 
 
-def works(command: Callable[[], str]) -> str:
+def retry_until_success(command: Callable[[], str]) -> str:
     """Return the output of a command, retrying while the cluster recovers."""
     return retry_until_accepted(command, "the command to work", refusals=(AssertionError,), seconds=PATIENCE)
 
@@ -181,7 +183,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
     rows = cluster.table("member", "list")
     assert [row["STATUS"] for row in rows.values()] == ["started"] * 3
     assert {row["IS LEARNER"] for row in rows.values()} == {"false"}
-    assert {row["CLIENT ADDRS"] for row in rows.values()} == {each.endpoint for each in cluster.members.values()}
+    assert {row["CLIENT ADDRS"] for row in rows.values()} == {member.endpoint for member in cluster.members.values()}
 
     with Writer(cluster) as writer:
         for name, member in cluster.members.items():
@@ -189,7 +191,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
 
             # A leader hands over before it stops. Only the leader itself accepts that request.
             if leader == name:
-                other = next(each for each in cluster.members if each != name)
+                other = next(peer for peer in cluster.members if peer != name)
                 refused = cluster.refused("move-leader", ids[other], at=[other])
                 assert "no leader endpoint given at" in refused
                 moved = cluster.etcdctl("move-leader", ids[other])
@@ -197,16 +199,16 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
                 cluster.wait_for_leader(other)
 
             member.stop()
-            rest = [each for each in cluster.members if each != name]
+            rest = [peer for peer in cluster.members if peer != name]
             cluster.etcdctl("endpoint", "health", at=rest)
             member.start(wait=False)
             member.wait_ready()
-            works(lambda: cluster.etcdctl("endpoint", "health", "--cluster"))
+            retry_until_success(lambda: cluster.etcdctl("endpoint", "health", "--cluster"))
 
         assert "bad leader transferee" in cluster.refused("move-leader", "abc")
 
     writer.check()
-    cluster.agree()
+    cluster.check_agreement()
     assert cluster.ids() == ids
 
 
@@ -218,8 +220,8 @@ def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
         member.ports.append(Port())
         member.peer_url = f"http://127.0.0.1:{member.ports[-1].number}"
         # The member that moves may not learn of the commit, because the others already dial its new address.
-        shown = cluster.etcdctl("member", "update", number, f"--peer-urls={member.peer_url}", at=["infra0"])
-        assert re.fullmatch(rf"Member +{number} updated in cluster +[0-9a-f]+\n", shown)
+        output = cluster.etcdctl("member", "update", number, f"--peer-urls={member.peer_url}", at=["infra0"])
+        assert re.fullmatch(rf"Member +{number} updated in cluster +[0-9a-f]+\n", output)
 
         member.stop()
         member.start(wait=False)
@@ -227,7 +229,7 @@ def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
         assert cluster.table("member", "list")[number]["PEER ADDRS"] == member.peer_url
 
     writer.check()
-    cluster.agree()
+    cluster.check_agreement()
 
 
 def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
@@ -235,18 +237,18 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
         lost = cluster.leader()
         number = cluster.ids()[lost]
         cluster.members[lost].kill()
-        works(lambda: cluster.etcdctl("put", "while", "one is dead"))
+        retry_until_success(lambda: cluster.etcdctl("put", "while", "one is dead"))
 
-        shown = cluster.refused("endpoint", "status", "--cluster")
-        assert f"Failed to get the status of endpoint {cluster.members[lost].endpoint}" in shown
+        output = cluster.refused("endpoint", "status", "--cluster")
+        assert f"Failed to get the status of endpoint {cluster.members[lost].endpoint}" in output
 
         # No member can be added before the dead one is removed.
         for flags in ((), ("--learner",)):
-            words = ("member", "add", "infra3", "--peer-urls=http://127.0.0.1:1", *flags)
-            assert "etcdserver: unhealthy cluster" in cluster.refused(*words)
+            arguments = ("member", "add", "infra3", "--peer-urls=http://127.0.0.1:1", *flags)
+            assert "etcdserver: unhealthy cluster" in cluster.refused(*arguments)
 
-        shown = cluster.etcdctl("member", "remove", number)
-        assert re.fullmatch(rf"Member +{number} removed from cluster +[0-9a-f]+\n", shown)
+        output = cluster.etcdctl("member", "remove", number)
+        assert re.fullmatch(rf"Member +{number} removed from cluster +[0-9a-f]+\n", output)
         removed = cluster.members.pop(lost)
 
         new = cluster.add("infra3")
@@ -260,7 +262,7 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
         assert sorted(cluster.ids()) == sorted(cluster.members)
 
     writer.check()
-    cluster.agree()
+    cluster.check_agreement()
 
     assert "etcdserver: member not found" in cluster.refused("member", "remove", number)
     removed.start(wait=False)
@@ -277,10 +279,10 @@ def test_members_must_be_connected_for_a_while_before_a_change(cluster: Cluster)
 
     add = ("member", "add", "infra3", "--peer-urls=http://127.0.0.1:1", "--learner")
     assert "etcdserver: unhealthy cluster" in cluster.refused(*add)
-    works(lambda: cluster.etcdctl(*add))
+    retry_until_success(lambda: cluster.etcdctl(*add))
 
 
-def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None:
+def test_a_cluster_is_rebuilt_from_its_only_survivor(cluster: Cluster) -> None:
     with Writer(cluster) as writer:
         until(lambda: len(writer.acknowledged) > 50, "some keys", PATIENCE)
     writer.check()  # all members are caught up, so losing two loses no data
@@ -292,12 +294,12 @@ def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None
 
     # The survivor becomes a cluster of one, and then starts without that flag again.
     left.stop()
-    words = left.flags
-    left.start(flags=[*words, "--force-new-cluster"], wait=False)
+    arguments = left.flags
+    left.start(flags=[*arguments, "--force-new-cluster"], wait=False)
     left.wait_ready()
     assert list(cluster.ids()) == ["infra1"]
     left.stop()
-    left.start(flags=words, wait=False)
+    left.start(flags=arguments, wait=False)
     left.wait_ready()
 
     for name in ("infra3", "infra4"):
@@ -307,4 +309,4 @@ def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None
 
     assert sorted(cluster.ids()) == ["infra1", "infra3", "infra4"]
     writer.check()
-    cluster.agree()
+    cluster.check_agreement()

@@ -61,10 +61,10 @@ class Cluster:
 
     def wait_ready(self, member: ServerProcess) -> None:
         with self.client(member, timeout=2) as client:
-            until(lambda: _answers(client, member), "the member to answer", PATIENCE)
+            until(lambda: _responds(client, member), "the member to answer", PATIENCE)
 
 
-def _answers(client: Client, member: ServerProcess) -> bool:
+def _responds(client: Client, member: ServerProcess) -> bool:
     assert member.running, member.log_tail()
     try:
         client.get("ready?")
@@ -85,22 +85,22 @@ def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
     ctl = Etcdctl(etcdctl(), cluster.members[0].endpoint)
 
     assert ctl(*files, "put", "a", "b") == "OK\n"
-    ended = ctl.run(*files, "endpoint", "health", "--cluster")
-    assert (ended.stdout + ended.stderr).count("is healthy") == 3
+    result = ctl.run(*files, "endpoint", "health", "--cluster")
+    assert (result.stdout + result.stderr).count("is healthy") == 3
 
     assert ctl.run(files[0], "put", "a", "b", "--command-timeout=2s").returncode != 0, "without a certificate"
 
 
-def ask(member: ServerProcess, tls: Tls | None, members: int = 3) -> bool:
+def is_accepted(member: ServerProcess, tls: Tls | None, members: int = 3) -> bool:
     """Return whether the member's peer port serves the member list."""
     target = member.peer_url.removeprefix("https://")
     options = [("grpc.use_local_subchannel_pool", 1)]
-    made = (
+    opened = (
         grpc.insecure_channel(target, options=options)
         if tls is None
         else grpc.secure_channel(target, credentials(tls), options=options)
     )
-    with made as channel:
+    with opened as channel:
         call = channel.unary_unary(MEMBERS.path, MEMBERS.request.SerializeToString, MEMBERS.response.FromString)
         try:
             return len(call(MembersRequest(), timeout=5).members) == members
@@ -110,20 +110,20 @@ def ask(member: ServerProcess, tls: Tls | None, members: int = 3) -> bool:
 
 def credentials(tls: Tls) -> grpc.ChannelCredentials:
     ca, key, cert = (
-        None if each is None else Path(os.fsdecode(each)).read_bytes() for each in (tls.ca, tls.key, tls.cert)
+        None if path is None else Path(os.fsdecode(path)).read_bytes() for path in (tls.ca, tls.key, tls.cert)
     )
     return grpc.ssl_channel_credentials(ca, key, cert)
 
 
 def test_only_peers_with_a_certificate_from_the_ca_are_accepted(cluster: Cluster, tmp_path: Path) -> None:
     member = cluster.members[0]
-    assert ask(member, cluster.own)
-    assert not ask(member, None)
-    assert not ask(member, Tls(ca=cluster.ca))
+    assert is_accepted(member, cluster.own)
+    assert not is_accepted(member, None)
+    assert not is_accepted(member, Tls(ca=cluster.ca))
 
     strange = Authority(tmp_path / "strange").tls()
-    assert not ask(member, Tls(ca=cluster.ca, cert=strange.cert, key=strange.key))
-    assert not ask(member, Tls(ca=strange.ca, cert=cluster.cert, key=cluster.key))
+    assert not is_accepted(member, Tls(ca=cluster.ca, cert=strange.cert, key=strange.key))
+    assert not is_accepted(member, Tls(ca=strange.ca, cert=cluster.cert, key=cluster.key))
 
 
 @pytest.mark.parametrize("skip", [False, True])
@@ -137,15 +137,15 @@ def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Pat
     with ServerProcess("bundled") as member:
         member.peer_url = member.peer_url.replace("http:", "https:")
         flags = [f"--initial-cluster=default={member.peer_url}", f"--peer-skip-client-san-verification={skip}"]
-        member.start(flags=[*flags, *only("member", authority, "default")])
+        member.start(flags=[*flags, *allowing_only("member", authority, "default")])
 
-        assert ask(member, caller("IP:127.0.0.1"), members=1)
-        assert ask(member, caller("IP:127.0.0.2,DNS:localhost"), members=1)
-        assert ask(member, caller("IP:127.0.0.2"), members=1) is skip
+        assert is_accepted(member, caller("IP:127.0.0.1"), members=1)
+        assert is_accepted(member, caller("IP:127.0.0.2,DNS:localhost"), members=1)
+        assert is_accepted(member, caller("IP:127.0.0.2"), members=1) is skip
         assert ("the certificate is valid for 127.0.0.2, not 127.0.0.1" in member.log()) is not skip
 
 
-def shown(cluster: Cluster, member: ServerProcess) -> str:
+def presented_serial(cluster: Cluster, member: ServerProcess) -> str:
     """Return the serial number of the certificate presented to a new connection."""
     context = ssl.create_default_context(cafile=cluster.ca)
     context.load_cert_chain(cluster.cert, cluster.key)
@@ -162,26 +162,26 @@ def test_certificates_are_renewed_without_a_restart(cluster: Cluster, tmp_path: 
     """The CA is rotated while members run: first both CAs are trusted, then only the new one."""
     first = cluster.members[0]
     cert = cluster.authority.home / "m0.pem"
-    before = shown(cluster, first)
+    before = presented_serial(cluster, first)
 
     # A certificate is not used before its key has arrived.
     old = cert.read_bytes()
     new = Authority(tmp_path / "second")
     cert.write_bytes(new.issue("m0")[0].read_bytes())
-    assert shown(cluster, first) == before, "the new certificate has no key yet"
+    assert presented_serial(cluster, first) == before, "the new certificate has no key yet"
     cert.write_bytes(old)
 
     # Trust both CAs, and replace the members' certificates.
     cluster.ca.write_bytes(cluster.authority.ca.read_bytes() + new.ca.read_bytes())
     for number in range(3):
-        for made, used in zip(new.issue(f"m{number}"), _files(cluster, number), strict=True):
-            used.write_bytes(made.read_bytes())
-    assert shown(cluster, first) != before
+        for issued, used in zip(new.issue(f"m{number}"), _files(cluster, number), strict=True):
+            used.write_bytes(issued.read_bytes())
+    assert presented_serial(cluster, first) != before
 
     # Trust only the new CA, and replace the client's certificate.
     cluster.ca.write_bytes(new.ca.read_bytes())
-    for made, used in zip(new.issue("client"), (cluster.cert, cluster.key), strict=True):
-        used.write_bytes(made.read_bytes())
+    for issued, used in zip(new.issue("client"), (cluster.cert, cluster.key), strict=True):
+        used.write_bytes(issued.read_bytes())
 
     # A restart forces new connections between the members.
     first.kill()
@@ -204,24 +204,24 @@ def joiner(stack: ExitStack, first: ServerProcess, authority: Authority, name: s
     with Client(first.endpoint, timeout=20) as client:
         client.maintenance.add_member([member.peer_url], learner=True)
     both = f"--initial-cluster=first={first.peer_url},{name}={member.peer_url}"
-    words = [f"--name={name}", both, "--initial-cluster-state=existing", *only("member", authority, name)]
-    return member.start(flags=[*words, *flags], wait=False)
+    arguments = [f"--name={name}", both, "--initial-cluster-state=existing", *allowing_only("member", authority, name)]
+    return member.start(flags=[*arguments, *flags], wait=False)
 
 
-def only(common_name: str, authority: Authority, name: str) -> list[str]:
+def allowing_only(common_name: str, authority: Authority, name: str) -> list[str]:
     """Return the flags for a member called `name` that accepts only peers with one common name."""
     cert, key = authority.issue(name)
     files = (f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={authority.ca}")
     return [*files, f"--peer-cert-allowed-cn={common_name}"]
 
 
-def test_a_common_name_may_be_asked_for(tmp_path: Path) -> None:
+def test_a_peer_with_another_common_name_is_refused(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "ca")
     with ExitStack() as stack:
         first = stack.enter_context(ServerProcess("bundled"))
         first.peer_url = first.peer_url.replace("http:", "https:")
         initial = f"--initial-cluster=first={first.peer_url}"
-        first.start(flags=["--name=first", initial, *only("member", authority, "first")])
+        first.start(flags=["--name=first", initial, *allowing_only("member", authority, "first")])
 
         joiner(stack, first, authority, "stranger")
         reason = "authentication failed: common name stranger"
@@ -234,7 +234,11 @@ def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -
     with ExitStack() as stack:
         first = stack.enter_context(ServerProcess("bundled"))
         first.peer_url = first.peer_url.replace("http:", "https:")
-        flags = ["--name=first", f"--initial-cluster=first={first.peer_url}", *only("outgoing", authority, "first")]
+        flags = [
+            "--name=first",
+            f"--initial-cluster=first={first.peer_url}",
+            *allowing_only("outgoing", authority, "first"),
+        ]
         first.start(flags=[*flags, f"--peer-crl-file={authority.revoke(cert)}"])
 
         joiner(stack, first, authority, "second", f"--peer-client-cert-file={cert}", f"--peer-client-key-file={key}")
@@ -277,8 +281,12 @@ def test_files_that_cannot_be_used_end_the_start(
 
     with ServerProcess("bundled") as member:
         member.peer_url = member.peer_url.replace("http:", "https:")
-        words = [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--initial-cluster=default={member.peer_url}"]
-        member.start(flags=words, wait=False)
+        arguments = [
+            f"--peer-cert-file={cert}",
+            f"--peer-key-file={key}",
+            f"--initial-cluster=default={member.peer_url}",
+        ]
+        member.start(flags=arguments, wait=False)
         until(lambda: not member.running, "the start to fail", PATIENCE)
 
         assert text in member.log()

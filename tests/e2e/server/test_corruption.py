@@ -43,9 +43,9 @@ def refusal(work: Callable[[], object]) -> str:
     return ""
 
 
-def etcdctl(member: ServerProcess, *words: str) -> str:
+def etcdctl(member: ServerProcess, *arguments: str) -> str:
     done = subprocess.run(
-        [find_etcdctl(), "--command-timeout=20s", f"--endpoints={member.endpoint}", *words],
+        [find_etcdctl(), "--command-timeout=20s", f"--endpoints={member.endpoint}", *arguments],
         capture_output=True,
         text=True,
         check=False,

@@ -54,8 +54,8 @@ USER = int(instructions("USER")[0].partition(":")[0])
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
-    with Host(tmp_path) as made:
-        yield made
+    with Host(tmp_path) as created:
+        yield created
 
 
 def is_healthy(container: Container) -> bool:
@@ -66,8 +66,8 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     mounts = {path: host.volume("data") for path in instructions("VOLUME")}
 
     # The container itself: process 1, an ordinary user, no capabilities, and a read-only file system.
-    look = "echo process $$; id -u; grep CapEff /proc/self/status; test ! -w / -a ! -w /tmp"
-    shell = host.start("shell", ["sh", "-c", look], {}, mounts, USER)
+    script = "echo process $$; id -u; grep CapEff /proc/self/status; test ! -w / -a ! -w /tmp"
+    shell = host.start("shell", ["sh", "-c", script], {}, mounts, USER)
     assert shell.wait_for_exit() == 0
     assert shell.text.split() == ["process", "1", str(USER), "CapEff:", "0" * 16]
 
@@ -148,9 +148,9 @@ def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -
     server.wait_for("saved a backup", PATIENCE)
 
     def run(command: str, status: int = 0) -> str:
-        ended = server.run("env", f"--chdir={host.home}", *shlex.split(command), "--command-timeout=60")
-        assert ended.returncode == status, ended
-        return ended.stdout
+        result = server.run("env", f"--chdir={host.home}", *shlex.split(command), "--command-timeout=60")
+        assert result.returncode == status, result
+        return result.stdout
 
     # Fill the quota, and recover from that.
     assert "SpaceExceeded" in server.run("python", "-c", FILL).stderr
@@ -182,7 +182,7 @@ class Compose:
             for source, target, *_ in (volume.split(":") for volume in service["volumes"])
         }
 
-        files = [self.host.home / each["path"] for each in service.get("env_file", ())]
+        files = [self.host.home / entry["path"] for entry in service.get("env_file", ())]
         variables = VARIABLES | assignments([file.read_text() for file in files if file.exists()])
         return self.host.start(
             name, service.get("entrypoint", COMMAND), variables | service["environment"], mounts, USER
@@ -230,7 +230,7 @@ class StatefulSet:
 
     def __init__(self, host: Host, namespace: str = "shop") -> None:
         documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
-        self.specs = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in documents}
+        self.specs = {(document["kind"], document["metadata"]["name"]): document["spec"] for document in documents}
         self.spec = self.specs["StatefulSet", "coord"]
         self.pod = self.spec["template"]["spec"]
         [self.container] = self.pod["containers"]
@@ -253,8 +253,8 @@ class StatefulSet:
                 find(parent)[last] = value
 
     def start(self, number: int) -> Container:
-        for each in self.pod.get("initContainers", ()):
-            init = self._start(f"coord-{number}", each)
+        for spec in self.pod.get("initContainers", ()):
+            init = self._start(f"coord-{number}", spec)
             assert init.wait_for_exit(PATIENCE) == 0, init.text
         return self._start(f"coord-{number}", self.container)
 
@@ -265,15 +265,17 @@ class StatefulSet:
 
         variables: dict[str, str] = {}
         fields = {"metadata.name": name, "metadata.namespace": self.namespace}
-        for each in container["env"]:
-            variables[each["name"]] = expand(each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]])
+        for entry in container["env"]:
+            variables[entry["name"]] = expand(entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]])
 
         secrets = {
-            each["name"]: each["secret"]["secretName"] for each in self.pod.get("volumes", ()) if "secret" in each
+            volume["name"]: volume["secret"]["secretName"]
+            for volume in self.pod.get("volumes", ())
+            if "secret" in volume
         }
         mounts = {
-            expand(each["mountPath"]): self.host.volume(secrets.get(each["name"], each["name"] + name))
-            for each in container["volumeMounts"]
+            expand(mount["mountPath"]): self.host.volume(secrets.get(mount["name"], mount["name"] + name))
+            for mount in container["volumeMounts"]
         }
 
         command = [expand(word) for word in container.get("command", ())] or COMMAND
@@ -283,7 +285,9 @@ class StatefulSet:
     def passes(self, pod: Container, kind: str) -> bool:
         """Return whether the pod passes its "startup", "readiness" or "liveness" probe."""
         probe = self.container[f"{kind}Probe"]
-        [port] = (each["containerPort"] for each in self.container["ports"] if each["name"] == probe["httpGet"]["port"])
+        [port] = (
+            entry["containerPort"] for entry in self.container["ports"] if entry["name"] == probe["httpGet"]["port"]
+        )
         url = f"http://{pod.address}:{port}{probe['httpGet']['path']}"
         return self.host.succeeds("curl", "--silent", "--fail", "--max-time", str(probe["timeoutSeconds"]), url)
 
@@ -345,14 +349,14 @@ def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Ho
     # Every member accepts root's certificate, and closes the connection for the revoked one.
     for pod in pods:
         requests = (prelude + request_version("127.0.0.1", user) for user in ("prod/root", "leaked"))
-        assert [pod.run("sh", "-ec", each).stdout for each in requests] == ["200", "000"]
+        assert [pod.run("sh", "-ec", request).stdout for request in requests] == ["200", "000"]
 
     spec = yaml.safe_load((DEPLOY / "kubernetes-app.yaml").read_text())["spec"]["template"]["spec"]
     [app] = spec["containers"]
     [user, code] = spec["volumes"]
     sources = {user["name"]: user["secret"]["secretName"], code["name"]: code["configMap"]["name"]}
-    mounts = {each["mountPath"]: host.volume(sources[each["name"]]) for each in app["volumeMounts"]}
-    variables = VARIABLES | {each["name"]: each["value"] for each in app["env"]}
+    mounts = {mount["mountPath"]: host.volume(sources[mount["name"]]) for mount in app["volumeMounts"]}
+    variables = VARIABLES | {entry["name"]: entry["value"] for entry in app["env"]}
     host.start("shop", app["command"], variables, mounts, USER).wait_for("leads and counts", PATIENCE)
 
 

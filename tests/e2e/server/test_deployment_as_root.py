@@ -36,11 +36,11 @@ def reveal(needed: set[Path]) -> str:
     """Return commands that make folders accessible to all users, even if they are in a private one."""
     script = ""
     private = {parent for path in needed for parent in path.parents if not parent.stat().st_mode & 0o001}
-    for number, parent in enumerate(each for each in private if not private & set(each.parents)):
+    for number, parent in enumerate(folder for folder in private if not private & set(folder.parents)):
         script += (
             f"mkdir /run/{number}; mount --rbind {parent} /run/{number}; mount -t tmpfs -o mode=755 none {parent}\n"
         )
-        for path in sorted(each for each in needed if each.is_relative_to(parent)):
+        for path in sorted(folder for folder in needed if folder.is_relative_to(parent)):
             script += f"mkdir -p {path}; mount --bind /run/{number}/{path.relative_to(parent)} {path}\n"
     return script
 
@@ -54,16 +54,16 @@ class Machine:
     def run(self, script: str, status: int = 0) -> str:
         """Run commands as root, and return what they print."""
         command = [*self.enter, "ETCDCTL_COMMAND_TIMEOUT=60", "sh", "-ec", f"exec 2>&1\n{script}"]
-        ended = subprocess.run(command, input="", stdout=subprocess.PIPE, text=True, timeout=PATIENCE, check=False)
-        assert ended.returncode == status, ended.stdout
-        return ended.stdout
+        result = subprocess.run(command, input="", stdout=subprocess.PIPE, text=True, timeout=PATIENCE, check=False)
+        assert result.returncode == status, result.stdout
+        return result.stdout
 
     def start(self) -> Subprocess:
         """Start the server as its unit does."""
         [user], [variables], [command] = (re.findall(rf"^{name}=(.*)", UNIT, re.M) for name in SETTINGS)
         identity = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
-        words = shlex.split(command.replace("/usr/local/coord/bin/", ""))
-        return Subprocess(*self.enter, *variables.replace("%H", "machine").split(), *identity, *words)
+        arguments = shlex.split(command.replace("/usr/local/coord/bin/", ""))
+        return Subprocess(*self.enter, *variables.replace("%H", "machine").split(), *identity, *arguments)
 
     @contextmanager
     def serving(self) -> Iterator[None]:
@@ -80,15 +80,15 @@ def machine() -> Iterator[Machine]:
     if os.geteuid() != 0 or subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:
         pytest.skip("needs root and namespaces, to run the server as another user")
 
-    needed = {Path(each).resolve() for each in (sys.prefix, sys.base_prefix, ROOT)}
+    needed = {Path(folder).resolve() for folder in (sys.prefix, sys.base_prefix, ROOT)}
     script = f"{BOOT}{reveal(needed)}echo ready; exec sleep infinity"
     with Subprocess("env", f"PATH={PATH}", "unshare", "--net", "--mount", "sh", "-ec", script) as holder:
         holder.wait_for("ready")
-        made = Machine(holder.pid)
+        booted = Machine(holder.pid)
 
         [add_user] = re.findall(r".*systemd-sysusers", code_blocks("deployment.md", "systemd")[0])
-        made.run(f"cd {ROOT}; {add_user}; install -d -o coord -g coord -m 700 /var/lib/coord")
-        yield made
+        booted.run(f"cd {ROOT}; {add_user}; install -d -o coord -g coord -m 700 /var/lib/coord")
+        yield booted
 
 
 def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> None:

@@ -39,7 +39,9 @@ def start(*servers: ServerProcess, flags: Sequence[str]) -> None:
     for server in servers:
         server.log_path.unlink(missing_ok=True)
         server.start(flags=flags)
-    until(lambda: all(PROXY_READY in each.log() or "ready to serve" in each.log() for each in servers), "ready", 60)
+    until(
+        lambda: all(PROXY_READY in server.log() or "ready to serve" in server.log() for server in servers), "ready", 60
+    )
 
 
 def endpoints(proxy: ServerProcess) -> list[str]:

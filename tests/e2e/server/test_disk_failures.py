@@ -55,10 +55,10 @@ def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_
 
 @pytest.mark.parametrize("fault", ["fdatasync:2:EIO", "fdatasync:3:EIO"], ids=["first-entry", "publication"])
 def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: Path, fault: str) -> None:
-    words = ["--data-dir", str(tmp_path / "data"), "--listen-client-urls", f"unix://{tmp_path}/s"]
+    arguments = ["--data-dir", str(tmp_path / "data"), "--listen-client-urls", f"unix://{tmp_path}/s"]
 
-    ended = subprocess.run(
-        [sys.executable, "-c", FAILING_SERVER, fault, *words, "--advertise-client-urls", "http://127.0.0.1:2379"],
+    result = subprocess.run(
+        [sys.executable, "-c", FAILING_SERVER, fault, *arguments, "--advertise-client-urls", "http://127.0.0.1:2379"],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -66,9 +66,9 @@ def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: 
         check=False,
     )
 
-    assert ended.returncode == 1
-    assert "Traceback" not in ended.stderr
-    [line] = [line for line in ended.stderr.splitlines() if "failed to start etcd" in line]
+    assert result.returncode == 1
+    assert "Traceback" not in result.stderr
+    [line] = [line for line in result.stderr.splitlines() if "failed to start etcd" in line]
     assert "writing the log" in line
     assert "injected" in line
 
@@ -99,11 +99,11 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 12 MiB."""
     mount = tmp_path / "small"
     mount.mkdir()
-    made = subprocess.run(
+    mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs", str(mount)], capture_output=True, text=True, check=False
     )
-    if made.returncode != 0:
-        pytest.skip(f"no file system can be mounted here: {made.stderr.strip()}")
+    if mounted.returncode != 0:
+        pytest.skip(f"no file system can be mounted here: {mounted.stderr.strip()}")
     try:
         yield mount
     finally:
@@ -138,6 +138,6 @@ def test_a_full_disk_does_not_kill_a_process_that_creates_a_database(small_disk:
         (small_disk / "other").write_bytes(bytes(13 << 20))
 
     command = [sys.executable, "-c", OPEN_DATABASE, str(small_disk)]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert ended.returncode == 1
-    assert "BackendFailed" in ended.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 1
+    assert "BackendFailed" in result.stderr

@@ -108,7 +108,7 @@ def write_unique_keys(endpoint: str, acknowledged: list[bytes], stop: threading.
 @pytest.mark.slow
 @pytest.mark.timeout(300 + 60 * KILLS)
 def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_are_killed() -> None:
-    chance = random.Random(SEED)
+    rng = random.Random(SEED)
     acknowledged = list[bytes]()
     with running_cluster("bundled", flags=[*QUICK, "--snapshot-count=200"]) as members:
         with ExitStack() as writers:
@@ -116,7 +116,7 @@ def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_
                 writers.callback(Worker(partial(write_unique_keys, member.endpoint, acknowledged)).stop)
             for kill in range(KILLS):
                 leader = leader_of(members)
-                enough = len(acknowledged) + chance.randrange(50, 300)
+                enough = len(acknowledged) + rng.randrange(50, 300)
                 until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called immediately
 
                 # Kill the leader alone, a majority and all members, in turn.

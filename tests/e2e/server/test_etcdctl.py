@@ -20,16 +20,16 @@ pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
 
 @pytest.fixture
 def ctl(server: ServerProcess) -> Iterator[Etcdctl]:
-    made = Etcdctl(etcdctl(), server.endpoint)
-    yield made
-    made.close()
+    runner = Etcdctl(etcdctl(), server.endpoint)
+    yield runner
+    runner.close()
 
 
 @pytest.fixture
 def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Etcdctl]:
-    made = Etcdctl(etcdctl(), fresh_server().endpoint)
-    yield made
-    made.close()
+    runner = Etcdctl(etcdctl(), fresh_server().endpoint)
+    yield runner
+    runner.close()
 
 
 @pytest.fixture
@@ -172,7 +172,7 @@ def test_a_lease_from_grant_to_revoke(ctl: Etcdctl, name: str) -> None:
     assert "etcdserver: requested lease not found" in ctl("lease", "revoke", lease, code=1)
 
 
-# --- lock and election, made by etcdctl itself of leases, transactions and watches
+# --- lock and election, which etcdctl builds from leases, transactions and watches
 
 
 def test_a_lock_waits_for_its_turn(ctl: Etcdctl, name: str) -> None:
@@ -181,9 +181,9 @@ def test_a_lock_waits_for_its_turn(ctl: Etcdctl, name: str) -> None:
     assert held.startswith(name + "lock/")
 
     second = ctl.start("lock", name + "lock")
-    until = time.monotonic() + SECONDS
+    deadline = time.monotonic() + SECONDS
     while len(ctl("get", name + "lock", "--prefix", "--keys-only").split()) < 2:
-        assert time.monotonic() < until
+        assert time.monotonic() < deadline
         time.sleep(0.05)
     assert second.lines == []
 

@@ -11,7 +11,7 @@ import pytest
 from coord import Client
 from coord.errors import RequestRefused
 from coord.server.run.embedded import EmbeddedServer
-from tests.e2e.server.writer import Keeping
+from tests.e2e.server.writer import BackgroundWriter
 from tests.e2e.support.registers import Recorder, is_linearizable
 from tests.e2e.support.subprocesses import coord
 from tests.support.etcdctl import Etcdctl, etcdctl
@@ -28,11 +28,11 @@ def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
     """Add a member following etcd's "runtime reconfiguration" guide: start it with the output of `member add`."""
 
     def added() -> bool:
-        ended = ctl.run("member", "add", name, f"--peer-urls={server.peer_url}")
-        reported.append(ended.stdout)
-        if ended.returncode:
-            assert "unhealthy cluster" in ended.stderr or "not enough started" in ended.stderr, ended.stderr
-        return ended.returncode == 0
+        result = ctl.run("member", "add", name, f"--peer-urls={server.peer_url}")
+        reported.append(result.stdout)
+        if result.returncode:
+            assert "unhealthy cluster" in result.stderr or "not enough started" in result.stderr, result.stderr
+        return result.returncode == 0
 
     reported: list[str] = []
     until(added, f"{name} to be added", 60)
@@ -59,7 +59,7 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
         assert "--initial-cluster" not in shlex.join(first.flags)
 
         recorders = [Recorder(endpoints, f"grown/{number % 2}", number) for number in range(4)]
-        keeping = Keeping(endpoints)
+        writer = BackgroundWriter(endpoints)
         try:
             ctl = Etcdctl(etcdctl(), first.endpoint)
             grow(ctl, "second", second)
@@ -69,22 +69,22 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
             leader = leader_of(members)
             leader.kill()
             died = time.monotonic()
-            until(lambda: min(each.last_success for each in recorders) > died, "writes to go on", 30)
+            until(lambda: min(recorder.last_success for recorder in recorders) > died, "writes to go on", 30)
 
             leader.start(wait=False)
             leader.wait_ready()
         finally:
-            keeping.stop()
+            writer.stop()
             calls = [call for recorder in recorders for call in recorder.stop()]
 
-        print(f"calls {len(calls)}, keys kept {len(keeping.acknowledged)}")
+        print(f"calls {len(calls)}, keys kept {len(writer.acknowledged)}")
         for key in {call.key for call in calls}:
             assert is_linearizable([call for call in calls if call.key == key])
 
         for member in members:
             with Client(member.endpoint, timeout=20) as client:
                 found = {item.key.decode() for item in client.range("kept/", prefix=True).items}
-                assert set(keeping.acknowledged) <= found
+                assert set(writer.acknowledged) <= found
         assert len(hashes(members)) == 1
 
 
@@ -98,7 +98,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
             with coord(*member, "add", "http://127.0.0.1:1") as mistyped:
                 mistyped.wait_for("waiting until it has caught up")
                 client.put("goes/on", "x")
-            [wrong] = [each for each in client.members() if each.learner]
+            [wrong] = [listed for listed in client.members() if listed.learner]
             with coord(*member, "remove", f"{wrong.id:x}") as removed:
                 assert removed.wait_for_exit() == 0, removed.text
 
@@ -108,7 +108,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
                 second.start(flags=[*FAST, "--name=second", *flags.replace("NAME", "second").split()], wait=False)
                 assert added.wait_for_exit() == 0, added.text
             members = client.members()
-            assert [each.learner for each in members] == [False, False]
+            assert [listed.learner for listed in members] == [False, False]
 
         # Without a majority, the command points to the recovery.
         second.kill()
@@ -117,7 +117,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
             assert "coord recover" in refused.text
 
 
-def test_a_server_that_others_cannot_reach_takes_in_nobody() -> None:
+def test_a_server_without_a_peer_listener_refuses_new_members() -> None:
     with (
         EmbeddedServer() as server,
         Client(server.url) as client,

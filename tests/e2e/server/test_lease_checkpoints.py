@@ -56,9 +56,9 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
 
         # A renewal through a follower just after a checkpoint is known to the next leader.
         follower = next(member for member in members if member is not leader_of(members))
-        with Client(follower.endpoint, timeout=20) as asked:
+        with Client(follower.endpoint, timeout=20) as direct:
             sent = time.monotonic()
-            assert asked.lease.keep_alive_once(lease).ttl == TTL
+            assert direct.lease.keep_alive_once(lease).ttl == TTL
 
         second = leader_of(members)
         second.kill()

@@ -37,7 +37,7 @@ with coord.connect(sys.argv[1], timeout=60) as client:
 
 def records(containers: Iterable[Container]) -> list[dict[str, Any]]:
     """Return the JSON lines that the containers have printed so far."""
-    return [json.loads(line) for each in containers for _, line in each.lines[:] if line.startswith("{")]
+    return [json.loads(line) for container in containers for _, line in container.lines[:] if line.startswith("{")]
 
 
 def between(left: Iterable[Container], right: Iterable[Container]) -> list[tuple[Container, Container]]:
@@ -73,7 +73,7 @@ class Site:
             *("coord", "server", f"--name={name}", "--data-dir=/var/lib/coord/data"),
             *("--listen-client-urls=http://0.0.0.0:2379", f"--advertise-client-urls=http://{name}:2379"),
             *("--listen-peer-urls=http://0.0.0.0:2380", f"--initial-advertise-peer-urls=http://{name}:2380"),
-            "--initial-cluster=" + ",".join(f"{each}=http://{each}:2380" for each in NAMES),
+            "--initial-cluster=" + ",".join(f"{peer}=http://{peer}:2380" for peer in NAMES),
         ]
         return self.host.start(name, command, {}, {"/var/lib/coord": self.host.volume(name)}, USER)
 
@@ -84,8 +84,10 @@ class Site:
 
     def events(self, what: str, kind: str | None = None) -> list[SimpleNamespace]:
         """Return the applications' events of one type, oldest first."""
-        found = [each for each in records(self.apps.values()) if (each["what"], each.get("kind")) == (what, kind)]
-        return [SimpleNamespace(**each) for each in sorted(found, key=lambda each: each["at"])]
+        found = [
+            record for record in records(self.apps.values()) if (record["what"], record.get("kind")) == (what, kind)
+        ]
+        return [SimpleNamespace(**record) for record in sorted(found, key=lambda record: record["at"])]
 
     def roles(self) -> list[Container]:
         """Return the members, starting with the leader."""

@@ -21,7 +21,7 @@ import requests
 
 from coord import Client
 from coord.errors import CallTimeout, ClusterReset, Compacted, Unavailable
-from tests.e2e.server.writer import Keeping
+from tests.e2e.server.writer import BackgroundWriter
 from tests.support.faulty_cluster import hashes
 from tests.support.servers import ROOT, ServerProcess
 from tests.support.waiting import retry_until_accepted, until
@@ -61,7 +61,7 @@ class Machine(ServerProcess):
 
     def shell(self, command: str, status: int = 0) -> str:
         """Run a command on this machine, check its exit status, and return its output."""
-        ended = subprocess.run(
+        result = subprocess.run(
             ["sh", "-c", command.replace(VOLUME, f"{self.home}{VOLUME}")],
             cwd=self.home,
             env={"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "COORD_ENDPOINTS": self.endpoint},
@@ -70,18 +70,18 @@ class Machine(ServerProcess):
             text=True,
             check=False,
         )
-        assert ended.returncode == status, ended
-        return ended.stdout + ended.stderr
+        assert result.returncode == status, result
+        return result.stdout + result.stderr
 
-    def logs(self, text: str) -> None:
+    def wait_for_log(self, text: str) -> None:
         """Wait for a message from the current process."""
         until(lambda: text in self.log()[self._logged_before :], f"{self.name} to log {text!r}", PATIENCE)
 
-    def exits(self, text: str) -> None:
+    def check_start_fails(self, text: str) -> None:
         """Start the server, and wait until it has exited with this message."""
         self.start(wait=False)
         until(lambda: not self.running, f"{self.name} to exit", PATIENCE)
-        self.logs(text)
+        self.wait_for_log(text)
 
     def connect(self) -> Client:
         return Client(self.endpoint, timeout=PATIENCE)
@@ -102,7 +102,9 @@ def start(machines: list[Machine]) -> None:
 
 def configure(founders: list[Machine]) -> None:
     for machine in founders:
-        machine.flags.append("--initial-cluster=" + ",".join(f"{each.name}={each.peer_url}" for each in founders))
+        machine.flags.append(
+            "--initial-cluster=" + ",".join(f"{founder.name}={founder.peer_url}" for founder in founders)
+        )
 
 
 @pytest.fixture
@@ -117,19 +119,19 @@ def three(machines: list[Machine]) -> list[Machine]:
 @contextmanager
 def losing_nothing(machines: list[Machine]) -> Iterator[None]:
     """Write and hold a lock during the block, then check that every member has it all."""
-    endpoints = ",".join(each.endpoint for each in machines)
+    endpoints = ",".join(machine.endpoint for machine in machines)
     with Client(endpoints, timeout=PATIENCE) as client, client.lock("held", ttl=15) as held:
-        keeping = Keeping(endpoints)
+        writer = BackgroundWriter(endpoints)
         try:
             yield
         finally:
-            keeping.stop()
+            writer.stop()
 
         held.check()
-        assert [each.learner for each in client.members()] == [False] * len(machines)
+        assert [member.learner for member in client.members()] == [False] * len(machines)
         assert [item.create_revision for item in client.range("held/", prefix=True).items] == [held.fence]
         kept = {item.key.decode() for item in client.range("kept/", prefix=True).items}
-    assert set() < set(keeping.acknowledged) <= kept
+    assert set() < set(writer.acknowledged) <= kept
     assert len(hashes(machines)) == 1
 
 
@@ -145,7 +147,7 @@ def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
     last = three[-1]
     last.stop()
     last.shell(f"mv {DATA_DIR} {DATA_DIR}.new; mv {DATA_DIR}.old {DATA_DIR}")
-    last.exits("was removed from the cluster")
+    last.check_start_fails("was removed from the cluster")
 
 
 def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: list[Machine]) -> None:
@@ -156,18 +158,18 @@ def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: li
     old.stop()
     new.data_dir = old.data_dir
     new.flags = old.flags
-    new.start(wait=False).logs("empty the directory instead")
+    new.start(wait=False).wait_for_log("empty the directory instead")
     [update] = re.findall(r"coord member update \w+ --peer-urls=\S+\d", new.log())
     first.shell(update)
     new.wait_ready(PATIENCE)
 
     new.kill()
     new.lose_data()
-    new.exits("put its new peer URL into --initial-cluster")
+    new.check_start_fails("put its new peer URL into --initial-cluster")
 
     new.flags = [flag.replace(old.peer_url, new.peer_url) for flag in old.flags]
     with new.start().connect() as client:
-        assert [each.learner for each in client.members()] == [False] * 3
+        assert [member.learner for member in client.members()] == [False] * 3
 
 
 def test_one_member_grows_to_five(machines: list[Machine]) -> None:
@@ -181,18 +183,18 @@ def test_one_member_grows_to_five(machines: list[Machine]) -> None:
             machine.flags.append(f"--join={first.peer_url}")
         start(others)
 
-        first.logs("add --join to its flags")
+        first.wait_for_log("add --join to its flags")
         first.kill()
         first.lose_data()
         first.start()  # its flags list only itself, but the others call it
 
 
-def test_who_is_not_admitted(machines: list[Machine]) -> None:
+def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certificate(machines: list[Machine]) -> None:
     first, second, namesake, *_ = machines
     first.start()
     second.flags.append(f"--join={first.peer_url}")
     namesake.flags = [f"--join={first.peer_url}", "--name=a"]
-    namesake.exits('has a member named \\"a\\"')
+    namesake.check_start_fails('has a member named \\"a\\"')
 
     with first.connect() as client, second.start().connect() as other:
         # A removed member returns only when it is added again.
@@ -200,7 +202,7 @@ def test_who_is_not_admitted(machines: list[Machine]) -> None:
         until(lambda: not second.running, "the removed member to stop", PATIENCE)
 
         second.lose_data()
-        second.start(wait=False).logs("was removed. To let it return")
+        second.start(wait=False).wait_for_log("was removed. To let it return")
         first.shell(f"coord member add {second.peer_url}")
         second.wait_ready()
 
@@ -208,7 +210,9 @@ def test_who_is_not_admitted(machines: list[Machine]) -> None:
         client.auth.add_user("root", "secret")
         client.auth.grant_role("root", "root")
         client.auth.enable()
-    namesake.start(flags=[f"--join={first.peer_url}", "--name=c"], wait=False).logs("requires peer certificates")
+    namesake.start(flags=[f"--join={first.peer_url}", "--name=c"], wait=False).wait_for_log(
+        "requires peer certificates"
+    )
 
 
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
@@ -227,16 +231,16 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
             machine.shell(move_aside)
 
         # An empty member waits for the others, and says which.
-        first.start(wait=False).logs("no response from")
+        first.start(wait=False).wait_for_log("no response from")
         probes = [requests.get(f"{first.endpoint}/{page}", timeout=PATIENCE) for page in ("livez", "readyz")]
-        assert [each.status_code for each in probes] == [200, 503]
+        assert [probe.status_code for probe in probes] == [200, 503]
         assert second.peer_url in probes[1].text
         first.stop()
         assert "must list this member" in first.shell(restore)  # the directory has no data yet
 
         # The restored member does not start while a member of the old cluster runs.
-        forgotten.start(wait=False).logs("no leader found yet")
-        first.exits("belongs to the running cluster")
+        forgotten.start(wait=False).wait_for_log("no leader found yet")
+        first.check_start_fails("belongs to the running cluster")
         forgotten.kill()
         forgotten.shell(move_aside)
 
@@ -260,7 +264,7 @@ def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]
 
     for wrong in (machine.data_dir.parent, machine.data_dir / "data"):
         machine.data_dir = wrong
-        machine.exits(f"{wrong} is empty, but")
+        machine.check_start_fails(f"{wrong} is empty, but")
 
 
 def test_a_survivor_is_recovered(three: list[Machine]) -> None:
@@ -276,7 +280,7 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
         machine.lose_data()
 
     # Alone, the survivor can only list the members.
-    survivor.start(wait=False).logs("starting an etcd server")
+    survivor.start(wait=False).wait_for_log("starting an etcd server")
     shown = survivor.shell("coord status --command-timeout 60", status=1)
     assert re.search(rf"{survivor.target} .* none .*coord recover", shown, re.S)
     with survivor.connect() as client:
@@ -319,5 +323,5 @@ def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
         machine.kill()
 
     # The cluster gets a new ID only on a start with the flag that follows one without it.
-    assert [clusters.index(each) for each in clusters] == [0, 0, 0, 3, 3]
+    assert [clusters.index(cluster_id) for cluster_id in clusters] == [0, 0, 0, 3, 3]
     assert "the previous start had it too; remove it. For a lost quorum, use `coord recover`" in machine.log()

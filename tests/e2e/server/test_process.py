@@ -52,8 +52,8 @@ def lines_of(text: str) -> list[dict[str, Any]]:
 def call(target: str, method: methods.Method, request: Any, **settings: Any) -> Any:
     """Send one request on a new grpcio channel, and return the response."""
     with grpc.insecure_channel(target, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
-        answer = channel.unary_unary(method.path)(request.SerializeToString(), timeout=10, **settings)
-    return method.response.FromString(answer)
+        response = channel.unary_unary(method.path)(request.SerializeToString(), timeout=10, **settings)
+    return method.response.FromString(response)
 
 
 @pytest.fixture
@@ -66,28 +66,28 @@ def server() -> Iterator[ServerProcess]:
 
 
 def test_help_is_shown_and_is_no_failure() -> None:
-    ended = run("-h")
-    assert ended.returncode == 0
-    assert "--listen-client-urls" in ended.stdout
+    result = run("-h")
+    assert result.returncode == 0
+    assert "--listen-client-urls" in result.stdout
 
 
 def test_a_taken_port_ends_the_second_server_with_a_clear_error(server: ServerProcess, tmp_path: Path) -> None:
     server.start()
 
-    ended = run(
+    result = run(
         f"--data-dir={tmp_path}/d",
         f"--listen-client-urls={server.endpoint}",
         f"--advertise-client-urls={server.endpoint}",
     )
 
-    assert ended.returncode == 1
+    assert result.returncode == 1
     address = server.endpoint.removeprefix("http://")
-    assert f"listen tcp {address}: bind: address already in use" in ended.stderr
+    assert f"listen tcp {address}: bind: address already in use" in result.stderr
     assert not (tmp_path / "d").exists(), "nothing may be created before the address is bound"
     assert server.running
 
 
-# --- life
+# --- starting and stopping
 
 
 def test_the_lines_that_tools_wait_for_come_in_order(server: ServerProcess) -> None:
@@ -135,12 +135,12 @@ def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(se
         started = time.monotonic()
         assert server.stop() == -signal.SIGTERM
         check_elapsed(started, 5.0, "stopping")
-        with pytest.raises(grpc.RpcError) as ended:
+        with pytest.raises(grpc.RpcError) as raised:
             next(stream)
         done.set()
 
-    assert ended.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert ended.value.details() == "etcdserver: server stopped"
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert raised.value.details() == "etcdserver: server stopped"
 
 
 def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess) -> None:
@@ -263,9 +263,9 @@ def test_a_socket_in_use_is_not_taken_over(tmp_path: Path) -> None:
         first.start()
 
         url = f"unix://{path}"
-        ended = run(f"--data-dir={tmp_path}/d", f"--listen-client-urls={url}", f"--advertise-client-urls={url}")
-        assert ended.returncode == 1
-        assert f"listen unix {path}: bind: address already in use" in ended.stderr
+        result = run(f"--data-dir={tmp_path}/d", f"--listen-client-urls={url}", f"--advertise-client-urls={url}")
+        assert result.returncode == 1
+        assert f"listen unix {path}: bind: address already in use" in result.stderr
         assert call(f"unix:{path}", methods.STATUS, rpc_pb2.StatusRequest()).leader
 
 
@@ -282,10 +282,10 @@ def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
     assert server.log().count("serving client traffic insecurely") == 1
 
 
-# --- going when nobody is there
+# --- stopping when idle
 
 
-def test_a_connection_keeps_it_there_and_so_does_a_lease(server: ServerProcess) -> None:
+def test_a_connection_or_a_lease_prevents_the_idle_stop(server: ServerProcess) -> None:
     server.start(flags=["--idle-stop=0.3"])
 
     with socket.create_connection(("127.0.0.1", server.ports[0].number)):
@@ -300,7 +300,7 @@ def test_a_connection_keeps_it_there_and_so_does_a_lease(server: ServerProcess) 
     assert server.process.wait(SECONDS) == 0
 
 
-# --- what gRPC itself answers
+# --- a failed start
 
 
 def test_a_failed_start_leaves_a_log_that_says_why(tmp_path: Path) -> None:

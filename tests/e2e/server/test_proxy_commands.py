@@ -56,7 +56,7 @@ def watchers(server: ServerProcess) -> int:
 def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> None:
     with (
         running_cluster("bundled") as members,
-        proxy(kind, ",".join(each.target for each in members), "--retry-delay=200ms") as address,
+        proxy(kind, ",".join(member.target for member in members), "--retry-delay=200ms") as address,
         ExitStack() as stack,
     ):
         ctl = stack.enter_context(closing(Etcdctl(etcdctl(), address)))
@@ -71,7 +71,7 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
             victim = max(members, key=watchers)
             victim.signal(failure)
 
-            with connect(next(each for each in members if each is not victim).endpoint) as direct:
+            with connect(next(member for member in members if member is not victim).endpoint) as direct:
                 revision = retry_until_accepted(partial(direct.put, "key", failure.name, timeout=2)).revision
 
             # Both watchers receive every version. etcdctl prints three lines for each.
@@ -131,7 +131,7 @@ def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
             waiting.cancel()
             until(lambda: not direct.get(key), "it has given up")
         with connect(address) as proxied:
-            assert {each.clock for each in proxied.history("lock").events} == {"server"}
+            assert {event.clock for event in proxied.history("lock").events} == {"server"}
 
         assert ctl("del", "", "--from-key") == "1\n"
         assert direct.get("out")
@@ -144,7 +144,7 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
         ExitStack() as stack,
     ):
         enter = stack.enter_context
-        direct, one, two = (enter(connect(each)) for each in (server.endpoint, address, address))
+        direct, one, two = (enter(connect(url)) for url in (server.endpoint, address, address))
         watches = [enter(client.watch("key")) for client in (one, two)]
         until(lambda: watchers(server) == 1, "the watches are merged")
 

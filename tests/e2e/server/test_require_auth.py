@@ -52,7 +52,7 @@ class Secured:
 
     def channel(self, user: str) -> grpc.Channel:
         tls = self.tls[user]
-        credentials = grpc.ssl_channel_credentials(*(read_file(each or "") for each in (tls.ca, tls.key, tls.cert)))
+        credentials = grpc.ssl_channel_credentials(*(read_file(path or "") for path in (tls.ca, tls.key, tls.cert)))
         return self.stack.enter_context(grpc.secure_channel(self.address, credentials))
 
     def http(self, user: str, path: str, body: str | None = None, **headers: str) -> HTTPResponse:
@@ -106,7 +106,7 @@ def test_disabling_authentication_ends_the_streams_of_other_users(server: Secure
     server.root.put("k", "secret")
 
     assert b"secret" in next(streams[0])
-    assert [(each.code(), each.details()) for each in streams[1:]] == [REFUSAL, REFUSAL]
+    assert [(stream.code(), stream.details()) for stream in streams[1:]] == [REFUSAL, REFUSAL]
     with pytest.raises(IncompleteRead):
         v2_watch.read()
 

@@ -38,7 +38,7 @@ NETWORK = f"127.{os.getpid() // 256 % 255 + 1}.{os.getpid() % 256}"
 
 def warns_of_authentication(url: str) -> bool:
     with coord.connect(url, timeout=PATIENCE) as client:
-        return "authentication" in {each.check for each in client.doctor(timeout=PATIENCE, hashes=False)}
+        return "authentication" in {finding.check for finding in client.doctor(timeout=PATIENCE, hashes=False)}
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,9 @@ def shop(prod: Path) -> str:
 @pytest.mark.parametrize("name", [name for name in EXAMPLES if name.startswith("_blocking")])
 def test_every_recipe_works_within_the_prefix(name: str, shop: str, monkeypatch: pytest.MonkeyPatch) -> None:
     arguments = f"{shop!r}, namespace='shop/{name}/', timeout={PATIENCE}"
-    examples = [doctest.Example(each.source.replace('"memory://"', arguments), each.want) for each in EXAMPLES[name]]
+    examples = [
+        doctest.Example(example.source.replace('"memory://"', arguments), example.want) for example in EXAMPLES[name]
+    ]
     check_examples(name, examples, monkeypatch)
 
 
@@ -131,8 +133,8 @@ def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Pat
 
 
 def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: str, tmp_path: Path, capsys) -> None:
-    def cluster(verb: str, *words: str) -> tuple[int, str]:
-        code, _, err = run_cli(capsys, TIMEOUT, "cluster", verb, str(copy), *words)
+    def cluster(verb: str, *arguments: str) -> tuple[int, str]:
+        code, _, err = run_cli(capsys, TIMEOUT, "cluster", verb, str(copy), *arguments)
         return code, err
 
     def assert_refused(reason: str, *options: str) -> None:
@@ -208,8 +210,8 @@ def test_etcdctl_works_with_the_files(prod: Path, shop: str) -> None:
         options = [f"--endpoints=https://{client.endpoints[0]}", "--cacert=ca.crt", "--cert=tls.crt", "--key=tls.key"]
 
     def get(key: str) -> subprocess.CompletedProcess[str]:
-        words = [etcdctl(), *options, "get", key]
-        return subprocess.run(words, cwd=prod / "shop", capture_output=True, text=True, check=False)
+        arguments = [etcdctl(), *options, "get", key]
+        return subprocess.run(arguments, cwd=prod / "shop", capture_output=True, text=True, check=False)
 
     assert get("shop/apples").stdout.split() == ["shop/apples", "12"]
     assert "permission denied" in get("outside").stderr

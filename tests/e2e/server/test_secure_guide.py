@@ -103,7 +103,7 @@ with socket.create_connection((host, port)) as plain:
 """
 
 
-def written(words: str) -> str:
+def guide_command(words: str) -> str:
     """Return the guides' first block of commands that contains these words."""
     return next(str(block).strip() for block in re.findall(r"```sh\n(.*?)```", GUIDES, re.S) if words in block)
 
@@ -136,7 +136,7 @@ class Site:
         for name in names:
             if copy:
                 self.copy(name)
-            command = written("coord server").split()
+            command = guide_command("coord server").split()
             mounts = {"/etc/coord": self.home / "copies" / name, "/var/lib/coord": self.host.volume(f"disk-{name}")}
             self.members[name] = self.host.start(f"{name}.example.com", command, {}, mounts, USER)
 
@@ -153,7 +153,7 @@ class Site:
             assert shell.wait_for_exit(PATIENCE) == 0, shell.text
 
     def start_shop(self) -> Container:
-        script = written("export COORD_ENDPOINTS") + '; exec "$@"'
+        script = guide_command("export COORD_ENDPOINTS") + '; exec "$@"'
         program = ["sh", "-c", script, "sh", sys.executable, "-c", APPLICATION]
         shop = self.host.start("shop", program, {}, {"/run/secrets/shop": self.copy("shop")}, USER)
         shop.wait_for("wrote", PATIENCE)
@@ -202,11 +202,11 @@ def check_lock_is_held(shop: Container) -> None:
 
 
 def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
-    site.run(written("cluster init"))
+    site.run(guide_command("cluster init"))
     site.start("abc")
     site.wait_for_voters("abc")
 
-    site.run(written("cluster add-user"))
+    site.run(guide_command("cluster add-user"))
     shop = site.start_shop()
     assert shop.printed_at("uses: b'one' 127.0.0.1:1 debug")
 
@@ -214,7 +214,7 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
     for port, *user in (["2379"], ["2380"], ["2380", "shop"], ["2380", "root"], ["2379", "b"]):
         assert site.python(HANDSHAKE, "a.example.com", port, *user) == "rejected"
 
-    site.run(written("cluster add-user").replace("shop", "billing"))
+    site.run(guide_command("cluster add-user").replace("shop", "billing"))
     site.check_locked_out("billing")
 
     # A member loses its data, and returns.
@@ -226,11 +226,11 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
 
     def serials() -> set[str]:
         ports = (("2379", "shop"), ("2380", "a"))
-        return {site.python(HANDSHAKE, "b.example.com", *each, on=site.members["a"]) for each in ports}
+        return {site.python(HANDSHAKE, "b.example.com", *target, on=site.members["a"]) for target in ports}
 
     # The certificates are renewed while everything runs.
     old = serials()
-    site.run(written("cluster renew"))
+    site.run(guide_command("cluster renew"))
     for name in (*"abc", "shop"):
         shutil.copy(site.home / "prod" / name / "tls.crt", site.home / "copies" / name)
     assert len(old | serials()) == 2
@@ -242,7 +242,7 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
     check_lock_is_held(shop)
 
     # The application loses its access.
-    site.run(written("role delete"))
+    site.run(guide_command("role delete"))
     shop.wait_for("PermissionDenied", PATIENCE)
     site.check_locked_out("shop")
 
@@ -289,7 +289,7 @@ def migrate_from_a_single_server(site: Site) -> None:
     site.run(save, on=single)
     assert single.stop() == 0
 
-    site.run(written("cluster init"))
+    site.run(guide_command("cluster init"))
     revoke_a_certificate(site.home / "prod")
     for file in site.home.glob("prod/*/server.yaml"):
         file.write_text(f"{file.read_text()}backup-dir: /var/lib/coord/backups\nquota-backend-bytes: {QUOTA}\n")
@@ -298,21 +298,21 @@ def migrate_from_a_single_server(site: Site) -> None:
     site.start("abc")
     site.wait_until_ready("abc")
 
-    site.run(written("cluster add-user"))
+    site.run(guide_command("cluster add-user"))
     site.run('COORD_ENDPOINTS=file://$PWD/prod/root python -c "$1"', copy_keys.replace("()", "(timeout=60)"))
     site.copy("shop")
 
 
 def replace_the_founders_under_load(site: Site) -> None:
     for name in "def":
-        site.run(renamed(written("cluster add-member"), "d", name))
+        site.run(renamed(guide_command("cluster add-member"), "d", name))
 
     shop = site.start_shop()
     site.start("def")
     site.wait_until_ready("def")
 
     for name in "abc":
-        remove = renamed(written("cluster remove-member"), "a", name)
+        remove = renamed(guide_command("cluster remove-member"), "a", name)
         assert f"Disable the service of {name}" in site.run(f"{remove} || {remove}")  # an election can interrupt it
         assert site.members[name].wait_for_exit(PATIENCE) == 0
         check_lock_is_held(shop)
@@ -333,7 +333,7 @@ def start_the_retired_hosts_empty(site: Site) -> None:
 
 
 def restore_on_an_added_member(site: Site) -> None:
-    site.run(f"export COORD_ENDPOINTS=file://$PWD/prod/root; {written('snapshot save')}")
+    site.run(f"export COORD_ENDPOINTS=file://$PWD/prod/root; {guide_command('snapshot save')}")
     site.kill("abcdef")
     site.run_on_hosts("def", MOVE_ASIDE)
     site.run_on_hosts("e", RESTORE)
@@ -344,8 +344,8 @@ def restore_on_an_added_member(site: Site) -> None:
 def recover_from_one_survivor(site: Site) -> None:
     site.kill("def")
     for lost, new in ("dg", "eh"):
-        site.run(renamed(written("cluster remove-member"), "a", lost) + " --yes --command-timeout=0.1")
-        site.run(renamed(written("cluster add-member"), "d", new))
+        site.run(renamed(guide_command("cluster remove-member"), "a", lost) + " --yes --command-timeout=0.1")
+        site.run(renamed(guide_command("cluster add-member"), "d", new))
     site.run_on_hosts("f", code_blocks("cluster.md", "Recover from quorum loss")[0].rstrip() + " --yes")
     site.start("fgh")
     site.copy("shop")

@@ -26,11 +26,11 @@ COORD = (sys.executable, "-m", "coord")
 KEYS = int(os.environ.get("SNAPSHOT_KEYS", "5000"))
 
 
-def run(*words: object) -> str:
+def run(*arguments: object) -> str:
     """Run a program to completion and return its output."""
-    ended = subprocess.run([str(word) for word in words], capture_output=True, text=True, timeout=60, check=False)
-    assert ended.returncode == 0, ended
-    return ended.stdout
+    result = subprocess.run([str(word) for word in arguments], capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result
+    return result.stdout
 
 
 def go(name: str) -> Path:
@@ -64,7 +64,7 @@ def fill(client: coord.Client) -> None:
     client.auth.enable()
 
 
-def facts(server: ServerProcess) -> tuple[object, ...]:
+def state_of(server: ServerProcess) -> tuple[object, ...]:
     """Return the state that must match on every server with the same data."""
     with login(server, "root") as client:
         revision = client.status().header.revision
@@ -94,7 +94,7 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
     etcdutl = go("etcdutl")
     with make_server("bundled") as server, coord.connect(server.start().endpoint, timeout=60) as client:
         fill(client)
-        expected = facts(server)
+        expected = state_of(server)
         run(etcdctl, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "1")
 
     status = "snapshot", "status", tmp_path / "1", "-w", "json"
@@ -102,16 +102,16 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
 
     run(etcdutl, "snapshot", "restore", tmp_path / "1", "--data-dir", tmp_path / "etcd")
     with make_server("etcd37", data_dir=tmp_path / "etcd", probe=False) as server:
-        assert facts(server.start()) == expected
+        assert state_of(server.start()) == expected
 
         with login(server, "root") as client:
             client.auth.add_user("ann", "secret")
-        expected = facts(server)
+        expected = state_of(server)
         run(*COORD, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "2")
 
     run(*COORD, "snapshot", "restore", tmp_path / "2", "--data-dir", tmp_path / "coord")
     with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
-        revision, _, compacted, *data = facts(server.start())
+        revision, _, compacted, *data = state_of(server.start())
         assert data == list(expected[3:])
 
         with login(server, "user0") as client:

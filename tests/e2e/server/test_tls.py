@@ -63,9 +63,9 @@ def is_served(
 
 @pytest.fixture
 def server(server_kind: str) -> Iterator[ServerProcess]:
-    with make_server(server_kind, probe=False) as made:
-        made.endpoint = made.endpoint.replace("http:", "https:")
-        yield made
+    with make_server(server_kind, probe=False) as process:
+        process.endpoint = process.endpoint.replace("http:", "https:")
+        yield process
 
 
 def test_clients_need_a_certificate_that_is_allowed(server: ServerProcess, tmp_path: Path) -> None:
@@ -114,11 +114,11 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
         assert command.text == "OK"
 
     # It is kept across a restart.
-    made = cert.read_bytes()
+    generated = cert.read_bytes()
     server.kill()
     server.start()
     until(lambda: is_served(server, cert), "the server to answer", 30)
-    assert cert.read_bytes() == made
+    assert cert.read_bytes() == generated
 
 
 def test_a_client_is_told_that_its_certificate_has_expired(
@@ -127,7 +127,7 @@ def test_a_client_is_told_that_its_certificate_has_expired(
     authority = Authority(tmp_path / "ca")
     files = authority.issue("shop", days=0)
     pem = tmp_path / "shop.pem"  # one file, so that the certificate and its key are replaced together
-    pem.write_bytes(b"".join(each.read_bytes() for each in files))
+    pem.write_bytes(b"".join(path.read_bytes() for path in files))
     expired = Tls(authority.ca, pem, pem)
 
     cert, key = authority.issue("server")

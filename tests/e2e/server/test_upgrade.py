@@ -32,7 +32,7 @@ PREVIOUS_FORMAT = "ec6ae190"  # has data version 3
 def cluster_of(*sources: Path) -> Iterator[list[ServerProcess]]:
     """Started members that run the code in these directories."""
     with ExitStack() as stack:
-        members = [stack.enter_context(ServerProcess("bundled", env={"PYTHONPATH": str(each)})) for each in sources]
+        members = [stack.enter_context(ServerProcess("bundled", env={"PYTHONPATH": str(source)})) for source in sources]
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
         for number, member in enumerate(members):
             member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *FAST], wait=False)
@@ -63,13 +63,13 @@ def hashes(client: coord.Client, members: list[ServerProcess]) -> set[int]:
     revision = client.range("probe").header.revision
     for member in members:
         member.wait_ready()  # its linearizable read waits until the member has applied that revision
-    return {client.maintenance.hash_kv(each.endpoint, revision=revision).hash for each in members}
+    return {client.maintenance.hash_kv(member.endpoint, revision=revision).hash for member in members}
 
 
 @contextmanager
 def application(source: Path, name: str, members: list[ServerProcess], directory: Path) -> Iterator[None]:
     """Run `upgrade_child.py` with the code in `source`, and check that it succeeds."""
-    settings = {"PYTHONPATH": str(source), "COORD_ENDPOINTS": ",".join(each.endpoint for each in members)}
+    settings = {"PYTHONPATH": str(source), "COORD_ENDPOINTS": ",".join(member.endpoint for member in members)}
     command = sys.executable, "-P", ROOT / "tests/e2e/support/upgrade_child.py", name
     with subprocess.Popen(command, cwd=directory, env=os.environ | settings) as process:
         try:
@@ -119,7 +119,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
     stop = threading.Event()
     with (
         cluster_of(*[tmp_path] * 3) as members,
-        coord.connect([each.endpoint for each in members], timeout=30) as client,
+        coord.connect([member.endpoint for member in members], timeout=30) as client,
     ):
         for member in members:
             member.wait_ready()
@@ -140,7 +140,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
         written = load()
         found = client.range("load/", prefix=True)
         assert len(written) > 50
-        assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
+        assert written.items() <= {item.key: item.mod_revision for item in found.items}.items()
 
 
 @pytest.mark.slow
@@ -164,7 +164,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
     stop = threading.Event()
     with (
         cluster_of(*[tmp_path] * 3) as members,
-        coord.connect([each.endpoint for each in members], timeout=30) as client,
+        coord.connect([member.endpoint for member in members], timeout=30) as client,
     ):
         for member in members:
             member.wait_ready()
@@ -186,7 +186,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
         written = load()
         found = client.range("load/", prefix=True)
         assert len(written) > 50
-        assert written.items() <= {each.key: each.mod_revision for each in found.items}.items()
+        assert written.items() <= {item.key: item.mod_revision for item in found.items}.items()
         assert found.header.cluster_id == cluster_id
         assert "reader" in client.auth.roles()
 

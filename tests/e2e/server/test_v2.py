@@ -120,7 +120,7 @@ def shape(document: Any) -> Any:
     """Return the structure of a JSON document: its keys in order, and the types of its values."""
     if isinstance(document, dict):
         return [(name, shape(value)) for name, value in document.items()]
-    return [shape(each) for each in document] if isinstance(document, list) else type(document)
+    return [shape(item) for item in document] if isinstance(document, list) else type(document)
 
 
 @pytest.mark.slow
@@ -323,7 +323,7 @@ def test_with_authentication_it_needs_the_flag_and_the_root_role():
         server.start(flags=["--enable-v2"], wait=False)
         assert retry_until_accepted(lambda: put("root:secret"), refusals=(ConnectionError,)) == 201
 
-        assert {put(each) for each in ("root:wrong", "ann:secret", "nobody:", "")} == {401}
+        assert {put(credentials) for credentials in ("root:wrong", "ann:secret", "nobody:", "")} == {401}
         assert {get(server, f"/v2/{path}").status for path in ("keys/a", "members", "machines", "stats/self")} == {401}
 
         root = python_etcd(server, username="root", password="secret")

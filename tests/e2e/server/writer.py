@@ -8,7 +8,7 @@ from coord import Client
 from coord.errors import CoordError
 
 
-class Keeping:
+class BackgroundWriter:
     """Keeps putting new keys and records those that were acknowledged."""
 
     def __init__(self, endpoints: str) -> None:

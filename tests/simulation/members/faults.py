@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 async def partition(run: Simulation, victim: Machine, seconds: float) -> None:
     """Cut the victim off from all or one of the other members, in one or both directions. Clients still reach it."""
-    others = [each.host for each in run.machines if each is not victim]
+    others = [machine.host for machine in run.machines if machine is not victim]
     others = run.random.choice((others, others, others[:1]))
     sending = [(victim.host, host) for host in others]
     receiving = [(host, victim.host) for host in others]
@@ -39,7 +39,11 @@ async def delay(run: Simulation, victim: Machine, seconds: float) -> None:
 async def lose_messages(run: Simulation, victim: Machine, seconds: float) -> None:
     for _ in range(8):
         await asyncio.sleep(run.random.uniform(0, seconds / 4))
-        if transports := [each for each in run.network.transports if each.loop is victim.loop and each.get_protocol()]:
+        if transports := [
+            transport
+            for transport in run.network.transports
+            if transport.loop is victim.loop and transport.get_protocol()
+        ]:
             run.random.choice(transports).abort(ConnectionResetError("the connection was reset"))
 
 
@@ -63,8 +67,8 @@ async def power_loss(run: Simulation, victim: Machine, seconds: float) -> None:
     victims = [victim] if run.random.random() < 0.6 else list(run.machines)
 
     if run.random.random() < 0.4:
-        for each in victims:
-            each.disk.stalled_until["coord-wal"] = run.world.now + 0.25
+        for machine in victims:
+            machine.disk.stalled_until["coord-wal"] = run.world.now + 0.25
 
     # Wait for the victim to lose power at one of its next file operations, but not forever.
     victim.disk.calls_until_power_loss = run.random.randint(1, 8)
@@ -72,13 +76,13 @@ async def power_loss(run: Simulation, victim: Machine, seconds: float) -> None:
         if victim.loop is not None:
             await asyncio.sleep(0.003)
 
-    for each in victims:
-        each.lose_power()
+    for machine in victims:
+        machine.lose_power()
 
     await asyncio.sleep(seconds / 2)
-    for each in run.random.sample(victims, len(victims)):
+    for machine in run.random.sample(victims, len(victims)):
         await asyncio.sleep(run.random.uniform(0, seconds / 3))
-        each.start()
+        machine.start()
 
 
 async def kill(run: Simulation, victim: Machine, seconds: float) -> None:

@@ -31,8 +31,8 @@ _NOTICE_SECONDS: Final = (MISSED_PINGS + 1) * PING_SECONDS
 
 def can_spare(run: Simulation, victim: Machine) -> bool:
     """Return whether the other machines that have reported ready are a majority of those that may have a vote."""
-    voters = [each for each in run.machines if each.may_vote or each is victim]
-    ready = [each for each in voters if each.ready and each.in_service and each is not victim]
+    voters = [machine for machine in run.machines if machine.may_vote or machine is victim]
+    ready = [machine for machine in voters if machine.ready and machine.in_service and machine is not victim]
     return victim.in_service and not victim.learner and not run.autoscaling and 2 * len(ready) > len(voters)
 
 
@@ -41,7 +41,7 @@ async def remove_member(run: Simulation, victim: Machine, seconds: float) -> Non
         if victim.member is not None and can_spare(run, victim):
             victim.removed = True
             request = pb.MemberRemoveRequest(ID=victim.member.identity.member_id)
-            await _insist(run, methods.MEMBER_REMOVE, request, statuses.MEMBER_NOT_FOUND)
+            await _retry_until_applied(run, methods.MEMBER_REMOVE, request, statuses.MEMBER_NOT_FOUND)
             victim.may_vote = False
             if run.random.random() < 0.5:
                 await _restart_retired(run, victim)
@@ -53,7 +53,9 @@ async def _restart_retired(run: Simulation, victim: Machine) -> None:
     victim.lose_disk()
     victim.may_vote = False
 
-    victim.config.initial_cluster = ",".join(f"{each.host}={peer_url(each.host)}" for each in (*run.members(), victim))
+    victim.config.initial_cluster = ",".join(
+        f"{machine.host}={peer_url(machine.host)}" for machine in (*run.members(), victim)
+    )
     victim.config.initial_cluster_state = "new"
     victim.config.join = []
     victim.config.require_auth = True
@@ -70,18 +72,18 @@ async def add_member(run: Simulation, victim: Machine, seconds: float) -> None:
             victim.kill()
         restart = asyncio.get_running_loop().call_later(_PATIENCE_SECONDS, victim.start)  # it may be needed
 
-        hosts = [*(each.host for each in run.members()), run.next_host()]
+        hosts = [*(machine.host for machine in run.members()), run.next_host()]
         new = run.add_machine(hosts, initial_cluster_state="existing")
         new.learner = True
         request = pb.MemberAddRequest(peerURLs=[peer_url(new.host)], isLearner=True)
-        await _insist(run, methods.MEMBER_ADD, request, statuses.PEER_URLS_EXIST)
+        await _retry_until_applied(run, methods.MEMBER_ADD, request, statuses.PEER_URLS_EXIST)
 
         new.start()
         while new.member is None:  # noqa: ASYNC110 - it has no event for this
             await asyncio.sleep(0.05)
 
         promotion = pb.MemberPromoteRequest(ID=new.member.identity.member_id)
-        await _insist(run, methods.MEMBER_PROMOTE, promotion, statuses.MEMBER_NOT_LEARNER)
+        await _retry_until_applied(run, methods.MEMBER_PROMOTE, promotion, statuses.MEMBER_NOT_LEARNER)
         new.learner = False
         new.may_vote = True
 
@@ -131,12 +133,12 @@ async def autoscale(run: Simulation, victim: Machine, seconds: float) -> None:
     It cannot do that for a sole voter, or if other machines are taken away at the same time.
     """
     async with run.operating:
-        if sum(each.ready for each in run.members()) < 2:
+        if sum(machine.ready for machine in run.members()) < 2:
             return
 
         run.autoscaling = True
         for _ in range(3):
-            if any(each.may_vote and not (each.ready and each.in_service) for each in run.machines):
+            if any(machine.may_vote and not (machine.ready and machine.in_service) for machine in run.machines):
                 await asyncio.sleep(_NOTICE_SECONDS)
             (new := _add_joiner(run)).start()
             await _wait_for(lambda new=new: new.ready)  # type: ignore[misc]  # a default argument
@@ -145,7 +147,7 @@ async def autoscale(run: Simulation, victim: Machine, seconds: float) -> None:
 
 
 async def lose_disk_while_founding(run: Simulation, victim: Machine, seconds: float) -> None:
-    only_copy = [each for each in run.machines if each.restored] == [victim]
+    only_copy = [machine for machine in run.machines if machine.restored] == [victim]
     if len(run.machines) > 2 and not only_copy:
         victim.lose_disk(run.random.choice((None, victim.early_image)))
         await asyncio.sleep(run.random.choice((0, 0, seconds)))
@@ -154,7 +156,7 @@ async def lose_disk_while_founding(run: Simulation, victim: Machine, seconds: fl
 
 async def remove_dead_members(run: Simulation) -> None:
     """Remove the members of the dead machines, as the log of a server that waits to join advises."""
-    if not (dead := {peer_url(each.host) for each in run.machines if each.dead}):
+    if not (dead := {peer_url(machine.host) for machine in run.machines if machine.dead}):
         return
 
     for member in (await run.clients.channel().call(methods.MEMBER_LIST, pb.MemberListRequest())).members:
@@ -166,13 +168,13 @@ def _add_joiner(run: Simulation) -> Machine:
     run.clients.counts["joins"] += 1
     if run.random.random() < 0.5:  # with the files of `coord cluster add-member`
         run.clients.counts["joins by list"] += 1
-        return run.add_machine([*(each.host for each in run.members()), run.next_host()], require_auth=True)
-    return run.add_machine([], join=[peer_url(each.host) for each in run.members()])
+        return run.add_machine([*(machine.host for machine in run.members()), run.next_host()], require_auth=True)
+    return run.add_machine([], join=[peer_url(machine.host) for machine in run.members()])
 
 
 def _wipe(run: Simulation, victim: Machine) -> None:
     if "," not in victim.config.initial_cluster:  # as its log has advised
-        victim.config.join = [peer_url(each.host) for each in run.members()]
+        victim.config.join = [peer_url(machine.host) for machine in run.members()]
 
     image = run.random.choice((None, victim.early_image))
     victim.lose_disk(image)
@@ -203,7 +205,7 @@ async def _wait_for(condition: Callable[[], bool]) -> bool:
     return condition()
 
 
-async def _insist(run: Simulation, method: Method, request: Any, done_before: Status) -> None:
+async def _retry_until_applied(run: Simulation, method: Method, request: Any, done_before: Status) -> None:
     """Repeat a request until it succeeds, or fails with `done_before`, which shows that it was applied."""
     while True:
         try:

@@ -56,7 +56,7 @@ class NetworkLoop(Loop):
     def _close_connections(self) -> None:
         for address in [address for address in self.network.listeners if address[0] == self.name]:
             del self.network.listeners[address]
-        for transport in [each for each in self.network.transports if each.loop is self]:
+        for transport in [end for end in self.network.transports if end.loop is self]:
             transport.abort()
 
     async def accept(self, sock: socket.socket) -> Any:

@@ -34,12 +34,16 @@ async def lose_quorum_and_recover(run: Simulation) -> None:
     # The operator chooses the survivor with the newest log.
     machines = run.members()
     survivors = run.random.sample(machines, run.random.randint(1, max(1, len(machines) // 2)))
-    term, index, chosen = max((*_position(each), number) for number, each in enumerate(survivors))
+    term, index, chosen = max((*_position(survivor), number) for number, survivor in enumerate(survivors))
 
     received = run.history.values_in_log(term, index)
     expected = {*before, *(event for event in run.history.written[written_before:] if event.value in received)}
 
-    _recover(run, survivors[chosen], [each for each in machines if each in survivors or run.random.random() < 0.7])
+    _recover(
+        run,
+        survivors[chosen],
+        [candidate for candidate in machines if candidate in survivors or run.random.random() < 0.7],
+    )
     await run.wait_until_ready()
 
     for machine in run.members():
@@ -84,7 +88,7 @@ def _recover(run: Simulation, survivor: Machine, founders: list[Machine]) -> Non
     for machine in founders:
         if machine is not survivor:
             machine.lose_disk()
-        machine.config.initial_cluster = ",".join(f"{each.host}={peer_url(each.host)}" for each in founders)
+        machine.config.initial_cluster = ",".join(f"{founder.host}={peer_url(founder.host)}" for founder in founders)
         machine.config.initial_cluster_state = "new"
         machine.config.join = []
         machine.start()

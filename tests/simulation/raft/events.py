@@ -52,7 +52,7 @@ class Events:
         self.recent.append(event)
         event[2](event[3])
 
-    def story(self) -> str:
+    def describe_recent(self) -> str:
         """Describe the last events, one per line."""
         return "\n".join(f"{time:9.1f} {_name(do)} {_describe(argument)}" for time, _, do, argument in self.recent)
 
@@ -60,8 +60,8 @@ class Events:
 def _describe(argument: Any) -> str:
     if not isinstance(argument, Message):
         return "" if argument is None else str(argument)
-    said = [f"{name}={getattr(argument, name)}" for name in _FIELDS if getattr(argument, name)]
-    return " ".join([argument.kind.name, f"{argument.sender}>{argument.to}", *said])
+    fields = [f"{name}={getattr(argument, name)}" for name in _FIELDS if getattr(argument, name)]
+    return " ".join([argument.kind.name, f"{argument.sender}>{argument.to}", *fields])
 
 
 def _name(do: Callable[[Any], None]) -> str:

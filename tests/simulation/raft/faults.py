@@ -39,7 +39,7 @@ class Faults:
     def __str__(self) -> str:
         return "faults"
 
-    def strike(self) -> None:
+    def inject(self) -> None:
         """Inject a random fault."""
         if self._faults:
             self._faults[self._simulation.draw(len(self._faults))]()

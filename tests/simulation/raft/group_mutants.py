@@ -61,10 +61,10 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(4),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = membership.propose
+    original = membership.propose
 
     def propose(core: Core, data: bytes) -> bool:
-        taken = plain(core, data)
+        taken = original(core, data)
         if taken and core.pending_change == core.log.last_index:
             with contextlib.suppress(ChangeRefused):
                 membership.set_config(core, core.tracker.config.with_change(ConfChange.decode(data)))
@@ -121,11 +121,11 @@ def _(stack: contextlib.ExitStack) -> None:
     ),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = MemoryStorage.install
+    original = MemoryStorage.install
 
     def install(self: MemoryStorage, mark: SnapshotMetadata) -> None:
         behind = [entry for entry in self._entries if entry.index > mark.index]
-        plain(self, mark)
+        original(self, mark)
         self._entries += behind
 
     swap(stack, MemoryStorage, "install", install)
@@ -138,11 +138,11 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(19, kept=0, keep_every=8.0, late=0.05, twice=0.1, loss=0.1, faults=("isolate", "crash")),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = receiving.restore
+    original = receiving.restore
 
     def restore(core: Core, snapshot: SnapshotMetadata) -> bool:
         core.log.committed = min(core.log.committed, snapshot.index - 1)
-        return plain(core, snapshot)
+        return original(core, snapshot)
 
     swap(stack, receiving, "restore", restore)
 
@@ -154,10 +154,10 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(6),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = membership.set_config
+    original = membership.set_config
 
     def set_config(core: Core, config: Config) -> Any:
-        return plain(core, core.tracker.config if core.log.unstable.snapshot is not None else config)
+        return original(core, core.tracker.config if core.log.unstable.snapshot is not None else config)
 
     swap(stack, membership, "set_config", set_config)
 
@@ -183,9 +183,9 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     def record_response(self: PendingReads, member: int, context: bytes) -> None:
-        for each in self.rounds:
-            if each.requests[-1].token == context:
-                self._responses[member] = max(each.number, self._responses.get(member, 0))
+        for pending in self.rounds:
+            if pending.requests[-1].token == context:
+                self._responses[member] = max(pending.number, self._responses.get(member, 0))
 
     swap(
         stack,
@@ -203,13 +203,13 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(2, **STALE_LEADERS),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = receiving.on_heartbeat_response
+    original = receiving.on_heartbeat_response
 
     def on_heartbeat_response(core: Core, message: Message) -> None:
         if core.reads.context:
             core.reads.record_response(message.sender, core.reads.context)
             reading.answer_confirmed(core)
-        plain(core, message)
+        original(core, message)
 
     handle(stack, Kind.HEARTBEAT_RESP, on_heartbeat_response)
 

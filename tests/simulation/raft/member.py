@@ -214,14 +214,16 @@ class Member:
             node = self.node
 
     def _take_output(self, node: RaftNode) -> None:
-        if self._shape.talkative:
+        if self._shape.takes_output_early:
             self._send_checked(node.take_messages())
             self._apply(node.take_committed())
 
     def _send_checked(self, messages: list[Message]) -> None:
         if messages:
             self._rules.check_messages(self, messages)
-            self._send([each for each in messages if each.kind in RESPONSES or not self._is_unknown(each.to)])
+            self._send(
+                [message for message in messages if message.kind in RESPONSES or not self._is_unknown(message.to)]
+            )
 
     def _is_unknown(self, member: int) -> bool:
         return self._shape.routed and member not in self.core.tracker.progress

@@ -31,8 +31,10 @@ def seed(first: int, *, core: dict[str, Any] | None = None, **shape: Any) -> Cal
     """Return runs starting at this seed. `shape` and `core` override parameters needed to expose the defect."""
 
     def build(position: int) -> Simulation:
-        plain = drawn(first + position)
-        return Simulation(first + position, shape=replace(plain, core={**plain.core, **(core or {})}, **shape))
+        drawn_shape = drawn(first + position)
+        return Simulation(
+            first + position, shape=replace(drawn_shape, core={**drawn_shape.core, **(core or {})}, **shape)
+        )
 
     return build
 
@@ -74,11 +76,11 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(298),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = RaftNode.ready
+    original = RaftNode.ready
 
     def ready(self: RaftNode) -> Ready:
         term = self._last_hard_state.term
-        taken = plain(self)
+        taken = original(self)
         taken.must_sync = bool(taken.entries) or taken.snapshot is not None or self._last_hard_state.term != term
         return taken
 
@@ -92,8 +94,8 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(8),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = MemoryStorage.set_hard_state
-    swap(stack, MemoryStorage, "set_hard_state", lambda self, s: plain(self, HardState(s.term, 0, s.commit)))
+    original = MemoryStorage.set_hard_state
+    swap(stack, MemoryStorage, "set_hard_state", lambda self, s: original(self, HardState(s.term, 0, s.commit)))
 
 
 @MUTANTS.enter(
@@ -103,10 +105,10 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = replication.append
+    original = replication.append
 
     def append(core: Core, kind: int, data: bytes) -> bool:
-        taken = plain(core, kind, data)
+        taken = original(core, kind, data)
         if core.id in core.tracker.progress:
             core.tracker.progress[core.id].acknowledge(core.log.last_index)
             replication.commit(core)
@@ -122,10 +124,10 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(71),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = election.campaign
+    original = election.campaign
 
     def campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
-        plain(core, pre_vote=pre_vote, context=context)
+        original(core, pre_vote=pre_vote, context=context)
         election.count_own_vote(core)
 
     swap(stack, election, "campaign", campaign)
@@ -152,12 +154,12 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @MUTANTS.enter("two votes in a term", "the last candidate that asks gets the vote", "its disk|votes for", seed(5))
 def _(stack: contextlib.ExitStack) -> None:
-    plain = election.on_vote_request
+    original = election.on_vote_request
 
     def on_vote_request(core: Core, message: Message) -> None:
         core.vote = 0
         core.leader = 0
-        plain(core, message)
+        original(core, message)
 
     handle(stack, Kind.VOTE, on_vote_request)
 
@@ -189,12 +191,12 @@ def _(stack: contextlib.ExitStack) -> None:
     ),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = receiving._accept_term
+    original = receiving._accept_term
     swap(
         stack,
         receiving,
         "_accept_term",
-        lambda core, message: (message.kind in RESPONSES and message.term < core.term) or plain(core, message),
+        lambda core, message: (message.kind in RESPONSES and message.term < core.term) or original(core, message),
     )
 
 
@@ -215,12 +217,12 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = election.start_campaign
+    original = election.start_campaign
     swap(
         stack,
         election,
         "start_campaign",
-        lambda core, pre_vote, context=b"": plain(core, pre_vote=False, context=context),
+        lambda core, pre_vote, context=b"": original(core, pre_vote=False, context=context),
     )
 
 
@@ -231,10 +233,10 @@ def _(stack: contextlib.ExitStack) -> None:
     seed(2),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = roles.become_pre_candidate
+    original = roles.become_pre_candidate
 
     def become_pre_candidate(core: Core) -> None:
-        plain(core)
+        original(core)
         core.term += 1
         core.vote = 0
 

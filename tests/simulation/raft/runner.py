@@ -80,10 +80,10 @@ def run(seeds: range, *, steps: int = STEPS, jobs: int = 1) -> Totals:
     totals = Totals()
     chunks = ((seeds[first : first + CHUNK], steps) for first in range(0, len(seeds), CHUNK))
     with contextlib.ExitStack() as stack:
-        each: Callable[..., Iterable[Totals]] = map
+        map_chunks: Callable[..., Iterable[Totals]] = map
         if jobs > 1:
-            each = stack.enter_context(multiprocessing.get_context("spawn").Pool(jobs)).imap_unordered
-        for part in each(_chunk, chunks):
+            map_chunks = stack.enter_context(multiprocessing.get_context("spawn").Pool(jobs)).imap_unordered
+        for part in map_chunks(_chunk, chunks):
             totals.add(part)
             if len(totals.failures) >= MAX_FAILURES:
                 break

@@ -38,7 +38,7 @@ class Shape:
         loss, twice, late: Probabilities that a message is lost, duplicated, or much delayed.
         disk, disk_spread: A sync takes between `disk` and `disk + disk_spread`.
         batching: Probability that a member waits for more input before it processes a Ready.
-        talkative: Whether a member takes messages and committed entries at any time, or only with the next Ready.
+        takes_output_early: Whether a member takes messages and committed entries before the next Ready too.
         late_apply: Whether committed entries are applied after the sync of their Ready, or before.
         drift: Maximum relative difference between clocks.
         faults: Faults that may happen.
@@ -61,7 +61,7 @@ class Shape:
     disk: float
     disk_spread: float
     batching: float
-    talkative: bool
+    takes_output_early: bool
     late_apply: bool
     drift: float
     faults: tuple[str, ...]
@@ -84,8 +84,8 @@ class Shape:
 
 def drawn(seed: int) -> Shape:
     """Return the parameters for `seed`. The kinds of faults vary, so that none always hides the effects of another."""
-    chance = random.Random(seed)
-    choice = chance.choice
+    rng = random.Random(seed)
+    choice = rng.choice
     pre_vote, check_quorum = choice(((True, True),) * 5 + ((False, True), (True, False), (False, False)))
     latency, spread = choice(((1.0, 1.0), (1.0, 4.0), (2.0, 12.0)))
     disk, disk_spread = choice(((0.5, 0.5), (1.0, 5.0), (1.0, 30.0)))
@@ -101,10 +101,10 @@ def drawn(seed: int) -> Shape:
         disk=disk,
         disk_spread=disk_spread,
         batching=choice((0.0, 0.1, 0.4)),
-        talkative=choice((False, True)),
+        takes_output_early=choice((False, True)),
         late_apply=choice((False, True)),
         drift=choice((0.0, 0.2)),
-        faults=tuple(name for name in FAULTS if chance.random() < 0.6),
+        faults=tuple(name for name in FAULTS if rng.random() < 0.6),
         fault_every=choice((30.0, 60.0, 120.0, 300.0)),
         write_every=choice((4.0, 10.0, 30.0)),
         read_every=choice((6.0, 20.0, 60.0)),

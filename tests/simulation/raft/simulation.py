@@ -85,11 +85,11 @@ class Simulation:
 
         shape = self.shape
         clients = self.clients
-        self._often(shape.write_every, clients.write)
-        self._often(shape.read_every, clients.read)
-        self._often(shape.change_every, self._changes.change)
-        self._often(shape.fault_every, self._faults.strike)
-        self._often(shape.keep_every, self._faults.keep)
+        self._repeat(shape.write_every, clients.write)
+        self._repeat(shape.read_every, clients.read)
+        self._repeat(shape.change_every, self._changes.change)
+        self._repeat(shape.fault_every, self._faults.inject)
+        self._repeat(shape.keep_every, self._faults.keep)
 
     def _add(self, member: int) -> Member:
         def unavailable() -> bool:
@@ -111,14 +111,14 @@ class Simulation:
         """Whether the final phase without faults has begun."""
         return self._ending is not None
 
-    def _often(self, mean: float, do: Callable[[], None]) -> None:
+    def _repeat(self, mean: float, do: Callable[[], None]) -> None:
         """Call `do` at random intervals of `mean` on average until the final phase. Never if `mean` is 0."""
         if mean:
             self.events.after(mean * 2 * self.chance(), self._again, (mean, do))
 
     def _again(self, what: tuple[float, Callable[[], None]]) -> None:
         if not self.ending:
-            self._often(*what)
+            self._repeat(*what)
             what[1]()
 
     def some_member(self) -> Member | None:
@@ -183,7 +183,7 @@ class Simulation:
 
     def state(self) -> str:
         """Describe the state of all members and the last events."""
-        return "\n".join([str(self.rules.conf), *map(_describe, self.members.values()), self.events.story()])
+        return "\n".join([str(self.rules.conf), *map(_describe, self.members.values()), self.events.describe_recent()])
 
 
 def _describe(member: Member) -> str:

@@ -49,7 +49,7 @@ def test_a_seed_is_one_schedule() -> None:
 
 
 def test_a_failure_reports_its_seed_and_trace(capsys: pytest.CaptureFixture[str]) -> None:
-    (found,) = [each for each in MUTANTS if each.name == "two votes in a term"]
+    (found,) = [mutant for mutant in MUTANTS if mutant.name == "two votes in a term"]
 
     with proof.bug(found):
         assert runner.main(["--schedules", "20"]) == 1
@@ -60,6 +60,6 @@ def test_a_failure_reports_its_seed_and_trace(capsys: pytest.CaptureFixture[str]
     assert "VOTE" in reported, "the last messages are not shown"
 
 
-@pytest.mark.parametrize("found", MUTANTS, ids=[found.name for found in MUTANTS])
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, NEAR)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
+def test_the_bug_is_found(mutant: proof.Mutant) -> None:
+    proof.is_found(mutant, NEAR)

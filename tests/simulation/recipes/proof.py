@@ -29,13 +29,13 @@ def sampled(build: Build, seeds: int) -> Totals:
 def swept(make: sweep.Make, wanted: Callable[[sweep.Case], bool] = lambda _: True) -> int:
     """Inject one fault at every selected position, and return the number of cases."""
     count = 0
-    for case, made in sweep.runs(make):
+    for case, scenario in sweep.runs(make):
         if not wanted(case):
-            made.world.close()
+            scenario.world.close()
             continue
 
         try:
-            made.run()
+            scenario.run()
         except AssertionError as failure:
             pytest.fail(f"{case}: {failure!r}")
         count += 1
@@ -49,8 +49,8 @@ class Mutant:
     """A real-world bug, injected by patching, and the runs that can expose it."""
 
     name: str
-    story: str
-    shows: str  # a regular expression that the violation must match
+    description: str
+    symptom: str  # a regular expression that the violation must match
     apply: Patch
     build: Build
 
@@ -58,19 +58,19 @@ class Mutant:
 class Mutants(list[Mutant]):
     """The bugs of one recipe, registered by decorating the function that injects each."""
 
-    def enter(self, name: str, story: str, shows: str, build: Build) -> Callable[[Patch], Patch]:
+    def enter(self, name: str, description: str, symptom: str, build: Build) -> Callable[[Patch], Patch]:
         def add(apply: Patch) -> Patch:
-            self.append(Mutant(name, story, shows, apply, build))
+            self.append(Mutant(name, description, symptom, apply, build))
             return apply
 
         return add
 
 
 @contextlib.contextmanager
-def bug(found: Mutant) -> Iterator[None]:
+def bug(mutant: Mutant) -> Iterator[None]:
     """Inject this bug for the duration of the block."""
     with contextlib.ExitStack() as stack:
-        found.apply(stack)
+        mutant.apply(stack)
         yield
 
 
@@ -79,19 +79,19 @@ def swap(stack: contextlib.ExitStack, owner: Any, name: str, new: Any) -> None:
     stack.enter_context(patch.object(owner, name, new))
 
 
-def is_found(found: Mutant, seeds: int) -> None:
+def is_found(mutant: Mutant, seeds: int) -> None:
     """Fail if no schedule among `seeds` exposes the bug."""
-    with bug(found):
+    with bug(mutant):
         for seed in range(seeds):
             try:
-                found.build(seed).run()
+                mutant.build(seed).run()
             except AssertionError as failure:
-                if re.search(found.shows, str(failure)):
+                if re.search(mutant.symptom, str(failure)):
                     return
-    pytest.fail(f"{seeds} schedules did not expose this bug: {found.story}")
+    pytest.fail(f"{seeds} schedules did not expose this bug: {mutant.description}")
 
 
-def is_clean(found: Mutant, seeds: int = 10) -> None:
+def is_clean(mutant: Mutant, seeds: int = 10) -> None:
     """Check that the same runs pass without the bug."""
     for seed in range(seeds):
-        found.build(seed).run()
+        mutant.build(seed).run()

@@ -19,41 +19,41 @@ def test_sampled_schedules_keep_every_promise() -> None:
 def test_every_slot_is_run_when_nothing_goes_wrong() -> None:
     none = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
     for seed in range(30):
-        made = EveryScenario(RandomChoices(seed), Shape(skews=(0.0, 0.0)), faults=none)
-        made.run()
+        scenario = EveryScenario(RandomChoices(seed), Shape(skews=(0.0, 0.0)), faults=none)
+        scenario.run()
 
-        ran = sorted(made._ran)
+        ran = sorted(scenario._ran)
         assert len(ran) > 15
         assert {later - earlier for earlier, later in pairwise(ran)} == {PERIOD}
 
 
 def test_requests() -> None:
-    made = EveryScenario(FirstChoices(), Shape(skews=(0.0,), keep=3))
-    asked: list[Txn] = []
-    plain = made.world.server.txn
+    scenario = EveryScenario(FirstChoices(), Shape(skews=(0.0,), keep=3))
+    transactions: list[Txn] = []
+    original = scenario.world.server.txn
 
     def txn(request: Txn) -> object:
-        asked.append(request)
-        return plain(request)
+        transactions.append(request)
+        return original(request)
 
-    made.world.server.txn = txn  # type: ignore[method-assign, assignment]  # only counts
+    scenario.world.server.txn = txn  # type: ignore[method-assign, assignment]  # only counts
 
     reads: list[object] = []
-    read = made.world.server.range
+    read = scenario.world.server.range
 
     def count(request: Get) -> object:
         reads.append(request)
         return read(request)
 
-    made.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
+    scenario.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
 
-    made.run()
+    scenario.run()
 
     # Each run takes two writes, and two reads of the pause and run-now flags. Becoming leader takes two writes
     # and three reads, one of which finds out since when the schedule applies.
     # The other transactions are the keeper's checks of the leader's key.
-    assert sum(each.writes for each in asked) == 2 * len(made.entered) + 2
-    assert len(reads) == 2 * len(made.entered) + 3
+    assert sum(request.writes for request in transactions) == 2 * len(scenario.entered) + 2
+    assert len(reads) == 2 * len(scenario.entered) + 3
 
 
 def test_one_fault_at_every_position_of_the_first_runs() -> None:

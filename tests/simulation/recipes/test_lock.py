@@ -21,7 +21,7 @@ class Crowd(LockScenario):
         self.woken: Counter[int] = Counter()  # watchers by the revision that woke them
 
         world = self.world
-        plain = self.world.net.send
+        original = self.world.net.send
 
         # Start the contenders one by one, each once the previous one waits.
         for number in range(waiters + 1):
@@ -29,12 +29,12 @@ class Crowd(LockScenario):
             client.start(self.contend(client))
             watchers = client.backend.hub.watchers
             waiting = len(client.programs) - (client is world.clients[0])
-            while len(watchers) < 2 * waiting or not all(each.registered for each in watchers.values()):
+            while len(watchers) < 2 * waiting or not all(watcher.registered for watcher in watchers.values()):
                 world.step()
 
         def send(client: int, request: object, *rest: object) -> object:
             self.sent[self.entered[-1]] += 1
-            return plain(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
+            return original(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
 
         world.net.send = send  # type: ignore[assignment]  # only counts
         world.woken_checks.append(lambda *_: self.woken.update([world.server.machine.revision]))
@@ -44,7 +44,7 @@ class Crowd(LockScenario):
             await client.backend.sleep(until=client.backend.now() + hold)
 
 
-def test_each_hand_over_among_a_thousand_wakes_one_and_is_two_requests() -> None:
+def test_each_handover_among_a_thousand_waiters_wakes_one_and_takes_two_requests() -> None:
     crowd = Crowd(1000)
     crowd.run()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.simulation.recipes.scenarios.membership import build
 
 
-def test_the_schedules_reach_what_is_promised() -> None:
+def test_the_schedules_include_vanished_and_missed_members() -> None:
     vanished = missed = 0
     for seed in range(300):
         scenario = build(seed)

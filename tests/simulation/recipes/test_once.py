@@ -12,16 +12,16 @@ def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:
 
 
 def test_requests() -> None:
-    made = OnceScenario(FirstChoices(), Shape(programs=(1,), hold=0.0))
+    scenario = OnceScenario(FirstChoices(), Shape(programs=(1,), hold=0.0))
     sent: list[object] = []
-    plain = made.world.net.send
+    original = scenario.world.net.send
 
     def send(client: int, request: object, *rest: object) -> object:
         sent.append(request)
-        return plain(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
+        return original(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
 
-    made.world.net.send = send  # type: ignore[assignment]  # only counts
-    made.run()
+    scenario.world.net.send = send  # type: ignore[assignment]  # only counts
+    scenario.run()
 
     # A read, the session grant, the creation, the start and end records, and the release.
     assert len(sent) == 6

@@ -9,17 +9,17 @@ from tests.simulation.recipes.simulator.world import Faults
 NO_FAULTS = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
 
 
-def requests_of(made: RWLockScenario) -> int:
+def requests_of(scenario: RWLockScenario) -> int:
     """Return the number of requests sent in a run."""
     counted: list[object] = []
-    plain = made.world.net.send
+    original = scenario.world.net.send
 
     def send(client: int, request: object, *rest: object) -> object:
         counted.append(request)
-        return plain(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
+        return original(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
 
-    made.world.net.send = send  # type: ignore[assignment]  # only counts
-    made.run()
+    scenario.world.net.send = send  # type: ignore[assignment]  # only counts
+    scenario.run()
     return len(counted)
 
 
@@ -30,19 +30,19 @@ def test_uncontended_reading_is_two_round_trips() -> None:
 
 
 def test_readers_do_not_wait_for_each_other() -> None:
-    made = RWLockScenario(FirstChoices(), Shape(programs=("r",) * 8, hold=2.0))
-    assert requests_of(made) == 8 * 3, "expected three requests per reader, and no further read of the queue"
-    assert len(made.entered) == 8
+    scenario = RWLockScenario(FirstChoices(), Shape(programs=("r",) * 8, hold=2.0))
+    assert requests_of(scenario) == 8 * 3, "expected three requests per reader, and no further read of the queue"
+    assert len(scenario.entered) == 8
 
 
-def test_a_writer_behind_many_readers_looks_a_few_times() -> None:
+def test_a_writer_behind_many_readers_needs_few_reads() -> None:
     """The writer waits for the latest reader; readers that left earlier cost nothing."""
     looks = []
     for seed in range(300):
-        made = RWLockScenario(RandomChoices(seed), Shape(programs=("r" * 16, "w"), hold=1.0), faults=NO_FAULTS)
+        scenario = RWLockScenario(RandomChoices(seed), Shape(programs=("r" * 16, "w"), hold=1.0), faults=NO_FAULTS)
         # Two grants, a creation and a release each, and the writer's write. The rest are reads.
-        extra = requests_of(made) - 2 - 17 * 2 - 1
-        if made.wrote == [max(made.entered)]:  # every reader came before it
+        extra = requests_of(scenario) - 2 - 17 * 2 - 1
+        if scenario.wrote == [max(scenario.entered)]:  # every reader came before it
             looks.append(extra)
 
     print(sorted(looks))

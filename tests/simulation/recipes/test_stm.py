@@ -8,7 +8,7 @@ from tests.simulation.recipes.simulator.world import Violation
 
 
 def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
-    said = set()
+    anomalies = set()
     for seed in range(200):
         # Even seeds try for write skew, and odd seeds for a lost update.
         movers, guards = (((), 2), ((1, 1), 0))[seed % 2]
@@ -16,7 +16,7 @@ def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
         try:
             StmScenario(RandomChoices(seed), shape).run()
         except Violation as violation:
-            said.add(str(violation).split(" to ")[0].split(" {")[0])
+            anomalies.add(str(violation).split(" to ")[0].split(" {")[0])
 
-    assert "write skew: one duty must remain, but both were deleted" in said
-    assert said & {"the accounts add up", "a transaction reads"}
+    assert "write skew: one duty must remain, but both were deleted" in anomalies
+    assert anomalies & {"the accounts add up", "a transaction reads"}

@@ -40,14 +40,14 @@ def test_a_world_without_work_reports_a_deadlock() -> None:
 def test_the_command_prints_the_seed_of_a_failure(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plain = lock.build
+    original = lock.build
 
     def broken(seed: int) -> LockScenario:
-        made = plain(seed)
+        scenario = original(seed)
         if seed == 3:
-            made.world.idle_checks.append(_fail)
-            made.world.interfere = lambda step: _fail()
-        return made
+            scenario.world.idle_checks.append(_fail)
+            scenario.world.interfere = lambda step: _fail()
+        return scenario
 
     monkeypatch.setattr(lock, "build", broken)
     assert sim.main(["lock", "--schedules", "5"]) == 1

@@ -26,14 +26,14 @@ ALL = Faults(revoke=2)
 TALK = Shape(programs=(1, 1), hold=0.0, proclaims=True)
 
 
-def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = ALL) -> Callable[[Patch], Patch]:
+def mutant(name: str, description: str, symptom: str, *shapes: Shape, faults: Faults = ALL) -> Callable[[Patch], Patch]:
     """Register a bug, with the scenarios and faults that can expose it."""
     many = shapes or (Shape(),)
 
     def build(seed: int) -> ElectionScenario:
         return ElectionScenario(RandomChoices(seed), many[seed % len(many)], budget=seed % 6, faults=faults)
 
-    return MUTANTS.enter(name, story, shows, build)
+    return MUTANTS.enter(name, description, symptom, build)
 
 
 def as_for_locks(stack: contextlib.ExitStack, name: str) -> None:
@@ -52,7 +52,7 @@ def as_for_locks(stack: contextlib.ExitStack, name: str) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     def leader(self: Observer) -> Any:
-        newest = max(self._candidates.values(), key=lambda each: each.revision, default=None)
+        newest = max(self._candidates.values(), key=lambda candidate: candidate.revision, default=None)
         return None if newest is None else as_leader(newest)
 
     swap(stack, Observer, "leader", property(leader))
@@ -65,14 +65,14 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1, 1), hold=0.0, cycles=2),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Observer._step
+    original = Observer._step
 
     async def step(self: Any, deadline: float | None) -> Any:
         before = self.leader
-        changes = await plain(self, deadline)
+        changes = await original(self, deadline)
         if before is not None and changes and self._watch is not None:
             found = await self._backend.range(Get(self._start, self._end), deadline=deadline)
-            self._candidates = {each.key: each for each in parse_candidates(self._name, found.items)}
+            self._candidates = {candidate.key: candidate for candidate in parse_candidates(self._name, found.items)}
             self._watch.close()
             revision = found.header.revision
             self._watch = self._backend.watch([WatchTarget(self._start, self._end)], from_revision=revision + 1)
@@ -90,7 +90,7 @@ def _(stack: contextlib.ExitStack) -> None:
     faults=Faults(restart=8, crash=0, close=0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Observer.replace
+    original = Observer.replace
 
     def disconnect(self: SimHub) -> None:
         for watcher in list(self.watchers.values()):
@@ -101,7 +101,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
     def replace(self: Observer, items: Any, revision: int) -> Any:
         self._reported = NOTHING_REPORTED
-        return plain(self, items, revision)
+        return original(self, items, revision)
 
     swap(stack, SimHub, "disconnect", disconnect)
     swap(stack, Observer, "replace", replace)
@@ -113,10 +113,10 @@ def _(stack: contextlib.ExitStack) -> None:
     "observer reported|observer skipped|idle observer|does not settle",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Observer._changed
+    original = Observer._changed
 
     def changed(self: Observer, revision: int) -> Any:
-        return [leader for leader in plain(self, revision) if leader is not None]
+        return [leader for leader in original(self, revision) if leader is not None]
 
     swap(stack, Observer, "_changed", changed)
 
@@ -231,12 +231,12 @@ def _(stack: contextlib.ExitStack) -> None:
         if self._fence is None:
             self._ticket = None
 
-    plain = Candidacy._enter_queue
+    original = Candidacy._enter_queue
 
     async def enter_queue(self: Candidacy[Any], session: Any, retrier: Any) -> Any:
         if self._ticket is not None and self._fence is not None:
             return self._ticket, self._fence, False
-        return await plain(self, session, retrier)
+        return await original(self, session, retrier)
 
     swap(stack, Candidacy, "_enter_queue", enter_queue)
     swap(stack, Candidacy, "_leave_queue", leave_queue)
@@ -244,11 +244,11 @@ def _(stack: contextlib.ExitStack) -> None:
 
 def ignore_compaction(stack: contextlib.ExitStack, follower: type[Mirror[Any]]) -> None:
     """After a compaction, a follower watches from the current revision instead of rereading."""
-    plain = follower._step
+    original = follower._step
 
     async def step(self: Any, deadline: float | None) -> Any:
         if not self._since:
-            return await plain(self, deadline)
+            return await original(self, deadline)
         watch = self._watch or _watch_anew(self, self._since)
         try:
             batch = await watch.next(deadline=deadline)

@@ -28,13 +28,13 @@ def racing(seed: int) -> OutcomeScenario:
 
 def cancel_without(stack: contextlib.ExitStack, is_left_out: Callable[[bytes], bool]) -> None:
     """Remove the operations on some keys from the transaction that cancels a job."""
-    plain = admin._cancellation
+    original = admin._cancellation
 
     def is_kept(op: Op) -> bool:
         return isinstance(op, Txn) or not is_left_out(op.key)
 
     def cancellation(*args: Any) -> Txn:
-        request = plain(*args)
+        request = original(*args)
         return request._replace(then=tuple(filter(is_kept, request.then)))
 
     swap(stack, admin, "_cancellation", cancellation)

@@ -26,7 +26,7 @@ START = b"c/"
 END = b"c0"
 KEYS = (b"c/a", b"c/b", b"c/c", b"other")
 FLASH = b"c/flash"
-LOOK_SECONDS = 0.2  # polling interval while waiting for a revision
+POLL_SECONDS = 0.2  # polling interval while waiting for a revision
 
 State = dict[bytes, bytes]
 
@@ -62,8 +62,8 @@ class CacheScenario(Scenario):
         self._known: dict[int, int] = {}
         self._number = 0
 
-        self.world.server.listeners.append(self._remember)
-        self.world.idle_checks.append(self._caches_are_the_present)
+        self.world.server.listeners.append(self._on_commit)
+        self.world.idle_checks.append(self._check_caches_up_to_date)
 
         for programs in shape.writers:
             client = self.world.add_client()
@@ -88,7 +88,7 @@ class CacheScenario(Scenario):
         kept: list[RangeSnapshot[KeyValue]] = []
         try:
             while True:
-                self._adds_up(reported, await follower.next(None))
+                self._apply_changes(reported, await follower.next(None))
                 seen = follower.snapshot
                 revision = seen.revision
                 if _values(seen) != self._stored(revision) or reported != _values(seen):
@@ -97,7 +97,7 @@ class CacheScenario(Scenario):
                     )
 
                 for older in kept:
-                    self._differ(follower, older, seen)
+                    self._check_diff(follower, older, seen)
                 kept = [*kept[-2:], seen]
         finally:
             follower.close()
@@ -113,7 +113,7 @@ class CacheScenario(Scenario):
                 self.timeouts += 1
             else:
                 if follower is not None:
-                    await self._see(client, follower, revision)
+                    await self._wait_for_revision(client, follower, revision)
             await backend.sleep(until=backend.now() + self.shape.pause)
 
     def _requests(self) -> list[Txn]:
@@ -133,14 +133,14 @@ class CacheScenario(Scenario):
                 return [Txn(then=(write, Delete(second)))]
         return [Txn(then=(write,))]
 
-    async def _see(self, client: SimClient, follower: CacheMirror, revision: int) -> None:
+    async def _wait_for_revision(self, client: SimClient, follower: CacheMirror, revision: int) -> None:
         backend = client.backend
         mirror = follower
         until = backend.now() + 60
         while mirror.revision < revision:
             await mirror.confirm(Retrier(backend, None))
             if mirror.revision < revision:
-                await backend.sleep(until=backend.now() + LOOK_SECONDS)
+                await backend.sleep(until=backend.now() + POLL_SECONDS)
             if self._following[id(follower)].over:
                 return  # cancelled, so no caller could see it
             if backend.now() > until:
@@ -165,7 +165,7 @@ class CacheScenario(Scenario):
                 raise Violation(f"a cache went back from revision {known} to {now}")
             self._known[id(follower)] = now
 
-    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
+    def _on_commit(self, revision: int, events: list[WatchEvent]) -> None:
         state = dict(self._past[-1][1])
         for event in events:
             if not START <= event.item.key < END:
@@ -178,7 +178,7 @@ class CacheScenario(Scenario):
     def _stored(self, revision: int) -> State:
         return self._past[bisect_right(self._past, revision, key=lambda entry: entry[0]) - 1][1]
 
-    def _adds_up(self, reported: State, changes: list[CacheChange]) -> None:
+    def _apply_changes(self, reported: State, changes: list[CacheChange]) -> None:
         for change in changes:
             if reported.get(change.key) != _value(change.before):
                 raise Violation(f"{change} was reported, but the previous value was {reported.get(change.key)!r}")
@@ -186,13 +186,13 @@ class CacheScenario(Scenario):
             if change.after is not None:
                 reported[change.key] = change.after.value
 
-    def _differ(self, mirror: CacheMirror, older: RangeSnapshot[KeyValue], newer: RangeSnapshot[KeyValue]) -> None:
+    def _check_diff(self, mirror: CacheMirror, older: RangeSnapshot[KeyValue], newer: RangeSnapshot[KeyValue]) -> None:
         reported = dict(self._stored(older.revision))
-        self._adds_up(reported, mirror.diff(older, newer))
+        self._apply_changes(reported, mirror.diff(older, newer))
         if reported != self._stored(newer.revision):
             raise Violation(f"the changes from {older} to {newer} give {reported}, not the stored state")
 
-    def _caches_are_the_present(self) -> None:
+    def _check_caches_up_to_date(self) -> None:
         for client, follower in self._followers:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue

@@ -71,7 +71,7 @@ class CounterScenario(Scenario):
         self._made: dict[int, int | None] = {}  # results by increment, which is unique to each call; None if rejected
         self._never: set[int] = set()  # increments of calls that reported a definite failure
 
-        self.world.server.listeners.append(self._hear)
+        self.world.server.listeners.append(self._on_commit)
         options = CounterOptions(START, Bounds(None, shape.maximum), shape.ttl)
 
         for programs in shape.programs:
@@ -96,7 +96,7 @@ class CounterScenario(Scenario):
                 else:
                     reported = await counter.add(by, deadline)
             except (CallTimeout, OutOfBounds):
-                self._is_not_done(by)
+                self._check_not_applied(by)
             except OutcomeUnknown:
                 self.timeouts += 1
             else:
@@ -116,13 +116,13 @@ class CounterScenario(Scenario):
                 error.__traceback__ = None
                 error = error.__context__
 
-    def _is_not_done(self, by: int) -> None:
+    def _check_not_applied(self, by: int) -> None:
         self.timeouts += 1
         self._never.add(by)
         if self._made.get(by) is not None:
             raise Violation(f"{by} was added, but its call reported that it was not")
 
-    def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
+    def _on_commit(self, _revision: int, events: list[WatchEvent]) -> None:
         is_update = any(event.item.key.startswith(RECEIPTS) for event in events)  # a fold has no receipt
         for event in events:
             key = event.item.key

@@ -38,39 +38,39 @@ MONTH = 30 * 86400.0
 
 
 def _lock(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
-    made = lock.LockScenario(choices, lock.Shape((), hold=HOLD, limit=limit))
-    return made, [made.contend]
+    scenario = lock.LockScenario(choices, lock.Shape((), hold=HOLD, limit=limit))
+    return scenario, [scenario.contend]
 
 
 def _semaphore(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
-    made = semaphore.SemaphoreScenario(choices, semaphore.Shape((), hold=HOLD, limit=limit))
-    return made, [partial(made.contend, demand=Demand(3, weight)) for weight in (1, 2)]
+    scenario = semaphore.SemaphoreScenario(choices, semaphore.Shape((), hold=HOLD, limit=limit))
+    return scenario, [partial(scenario.contend, demand=Demand(3, weight)) for weight in (1, 2)]
 
 
 def _rwlock(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
-    made = rwlock.RWLockScenario(choices, rwlock.Shape((), hold=HOLD, limit=limit))
-    return made, [partial(made.contend, writes=writes) for writes in (True, True, True, False)]
+    scenario = rwlock.RWLockScenario(choices, rwlock.Shape((), hold=HOLD, limit=limit))
+    return scenario, [partial(scenario.contend, writes=writes) for writes in (True, True, True, False)]
 
 
 def _locks(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
-    made = locks.LocksScenario(choices, locks.Shape((), hold=HOLD, limit=limit))
-    return made, [partial(made.contend, names=names) for names in ("ab", "bX")]
+    scenario = locks.LocksScenario(choices, locks.Shape((), hold=HOLD, limit=limit))
+    return scenario, [partial(scenario.contend, names=names) for names in ("ab", "bX")]
 
 
 def _unique(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
-    made = unique.UniqueScenario(choices, unique.Shape((), hold=HOLD, period=0.0, limit=limit))
-    return made, [made.contend]
+    scenario = unique.UniqueScenario(choices, unique.Shape((), hold=HOLD, period=0.0, limit=limit))
+    return scenario, [scenario.contend]
 
 
 def _election(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
-    made = election.ElectionScenario(choices, election.Shape((), hold=HOLD, limit=limit, observers=0))
-    return made, [made.contend]
+    scenario = election.ElectionScenario(choices, election.Shape((), hold=HOLD, limit=limit, observers=0))
+    return scenario, [scenario.contend]
 
 
 def _once(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
     """Every run fails, because callers no longer contend for a job that is done."""
-    made = once.OnceScenario(choices, once.Shape((), hold=HOLD, failures=10**9, limit=limit))
-    return made, [made.want]
+    scenario = once.OnceScenario(choices, once.Shape((), hold=HOLD, failures=10**9, limit=limit))
+    return scenario, [scenario.want]
 
 
 class _EagerCounter(StoredCounter):
@@ -78,16 +78,16 @@ class _EagerCounter(StoredCounter):
 
 
 def _quota(choices: Choices, limit: float, kind: type[StoredCounter] = StoredCounter) -> tuple[Scenario, list[Call]]:
-    made = counter.CounterScenario(choices, counter.Shape((), calls=1, call_timeout=limit))
+    scenario = counter.CounterScenario(choices, counter.Shape((), calls=1, call_timeout=limit))
     options = CounterOptions(counter.START, period=MONTH)
-    now = made.world.clock.now
-    return made, [lambda client: made.count(client, kind(client.backend, b"N", options, now))]
+    now = scenario.world.clock.now
+    return scenario, [lambda client: scenario.count(client, kind(client.backend, b"N", options, now))]
 
 
 def _rate_limit(choices: Choices, limit: float) -> tuple[Scenario, list[Call]]:
     shape = rate_limit.Shape((), calls=1, rest=0.1, rate=Rate(5.0, 10_000), call_timeout=limit)
-    made = rate_limit.RateLimitScenario(choices, shape)
-    return made, [partial(made.use, skew=0.0)]
+    scenario = rate_limit.RateLimitScenario(choices, shape)
+    return scenario, [partial(scenario.use, skew=0.0)]
 
 
 LOCKS: list[Recipe] = [_lock, _semaphore, _rwlock, _locks, _unique, _election, _once]
@@ -104,11 +104,11 @@ def _two_clients(world: SimWorld, *, latency: float, faults: Faults, fault_spaci
 
 
 def _loaded(recipe: Recipe, seed: int, *, callers: int, limit: float, latency: float, faults: Faults) -> Scenario:
-    made, calls = recipe(RandomChoices(seed), limit)
-    for client in _two_clients(made.world, latency=latency, faults=faults, fault_spacing=25 * callers):
+    scenario, calls = recipe(RandomChoices(seed), limit)
+    for client in _two_clients(scenario.world, latency=latency, faults=faults, fault_spacing=25 * callers):
         for number in range(callers):
-            made.load.add(client, partial(calls[number % len(calls)], client))
-    return made
+            scenario.load.add(client, partial(calls[number % len(calls)], client))
+    return scenario
 
 
 def crowd(seed: int) -> Scenario:
@@ -123,11 +123,11 @@ def impatient(seed: int) -> Scenario:
 
 def arriving(seed: int) -> Scenario:
     """Return a run in which about three callers arrive per round trip, and each waits for ten holding times."""
-    made, calls = ENTER_LATE[seed % len(ENTER_LATE)](RandomChoices(seed), 10 * HOLD)
-    made.load.successes = 5  # even a starved lock is acquired by chance now and then
-    for client in _two_clients(made.world, latency=0.2, faults=Faults(), fault_spacing=400):
-        made.load.add_arrivals(client, [partial(call, client) for call in calls], per_second=4)
-    return made
+    scenario, calls = ENTER_LATE[seed % len(ENTER_LATE)](RandomChoices(seed), 10 * HOLD)
+    scenario.load.successes = 5  # even a starved lock is acquired by chance now and then
+    for client in _two_clients(scenario.world, latency=0.2, faults=Faults(), fault_spacing=400):
+        scenario.load.add_arrivals(client, [partial(call, client) for call in calls], per_second=4)
+    return scenario
 
 
 def limited(seed: int, recipes: Sequence[Recipe] = LIMITS) -> Scenario:

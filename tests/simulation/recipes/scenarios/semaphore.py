@@ -52,8 +52,8 @@ class SemaphoreScenario(Contention):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._demands: dict[bytes, dict[str, int]] = {}  # of every key that has existed
-        self.world.server.listeners.append(self._hear)
-        self.world.idle_checks.append(self._no_permit_is_free)
+        self.world.server.listeners.append(self._on_commit)
+        self.world.idle_checks.append(self._check_no_permit_is_free)
 
         demands = itertools.cycle(shape.demands)
         for programs in shape.programs:
@@ -66,7 +66,7 @@ class SemaphoreScenario(Contention):
         line = PermitQueue(client.backend, NAME, demand)
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
-    def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
+    def _on_commit(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.kind is EventKind.PUT:
                 if event.item.version > 1:
@@ -78,8 +78,8 @@ class SemaphoreScenario(Contention):
     def _all_fit(self, keys: Sequence[bytes]) -> bool:
         """Return whether, for each of these keys, the permits up to it fit into its limit."""
         demands = [self._demands[key] for key in keys]
-        totals = itertools.accumulate(each["permits"] for each in demands)
-        return all(total <= each["limit"] for total, each in zip(totals, demands, strict=True))
+        totals = itertools.accumulate(demand["permits"] for demand in demands)
+        return all(total <= demand["limit"] for total, demand in zip(totals, demands, strict=True))
 
     def lane_of(self, key: bytes) -> QueueRules:
         """Return the semaphore's queue."""
@@ -106,9 +106,9 @@ class SemaphoreScenario(Contention):
         return True
 
     def _check_no_needless_wait(self) -> None:
-        """A waiter keeps watching keys that have gone while others still block it. See `_no_permit_is_free`."""
+        """A waiter keeps watching keys that have gone while others still block it. See `_check_no_permit_is_free`."""
 
-    def _no_permit_is_free(self) -> None:
+    def _check_no_permit_is_free(self) -> None:
         server = self.world.server
         now = self.world.clock.now()
         queue = sorted(server.keys(PLACES), key=server.create_revision)

@@ -69,7 +69,7 @@ class StmScenario(Scenario):
         server = self.world.server
         for key, value in self._stored.items():
             server.put(key, value)
-        server.listeners.append(self._note)
+        server.listeners.append(self._on_commit)
 
         for programs in shape.movers:
             client = self.world.add_client()
@@ -155,7 +155,7 @@ class StmScenario(Scenario):
                 self.timeouts += 1
             await client.backend.sleep(until=client.backend.now() + 0.5)
 
-    def _note(self, _revision: int, events: list[WatchEvent]) -> None:
+    def _on_commit(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             key = event.item.key
             self._stored.pop(key, None)

@@ -60,7 +60,7 @@ class Load:
         return self._calls < MIN_CALLS or bool(self._starved())
 
     def _starved(self) -> set[SimClient]:
-        calling = {each.client for each in self.callers if not each.over and not each.client.closing}
+        calling = {caller.client for caller in self.callers if not caller.over and not caller.client.closing}
         return {client for client in calling if self._served[client] < self.successes}
 
     def check(self) -> None:
@@ -74,7 +74,7 @@ class Load:
             self._faults_ended = now
 
         if now > self._faults_ended + RECOVERY_SECONDS and (starved := self._starved()):
-            served = dict(sorted((each.index, self._served[each]) for each in starved))
+            served = dict(sorted((client.index, self._served[client]) for client in starved))
             raise Violation(
                 f"no progress in {self._calls} calls: expected {self.successes} successes per client, got {served}"
             )

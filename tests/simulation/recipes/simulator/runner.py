@@ -141,13 +141,13 @@ def run(name: str, *, schedules: int, seed: int = 0, jobs: int = 1) -> Totals:
     """Run seeds from `seed` until there are `schedules` distinct schedules or too many failures."""
     totals = Totals()
     with contextlib.ExitStack() as stack:
-        each: Callable[..., Iterable[Totals]] = map
+        map_chunks: Callable[..., Iterable[Totals]] = map
         if jobs > 1:
-            each = stack.enter_context(multiprocessing.get_context("spawn").Pool(jobs)).imap_unordered
+            map_chunks = stack.enter_context(multiprocessing.get_context("spawn").Pool(jobs)).imap_unordered
         while len(totals.traces) < schedules and len(totals.failures) < ENOUGH:
             end = seed + schedules - len(totals.traces)
             chunks = [(name, first, min(CHUNK, end - first)) for first in range(seed, end, CHUNK)]
-            for part in each(_chunk, chunks):
+            for part in map_chunks(_chunk, chunks):
                 totals.add(part)
             seed = end
     return totals

@@ -35,7 +35,7 @@ class Scenario:
         self.entered: list[Any] = []
         self.timeouts = 0
 
-    # --- what a recipe says
+    # --- what each recipe overrides
 
     @property
     def left_behind(self) -> list[bytes]:

@@ -68,7 +68,9 @@ def _break(stage: Stage, world: SimWorld, client: SimClient) -> None:
 
 
 def _in_flight(stage: Stage, world: SimWorld, client: SimClient) -> bool:
-    return any(each.client == client.index and each.stage is stage and not each.late for each in world.net.messages)
+    return any(
+        message.client == client.index and message.stage is stage and not message.late for message in world.net.messages
+    )
 
 
 def _cut(world: SimWorld, client: SimClient) -> None:
@@ -118,8 +120,8 @@ def scenario(case: Case, make: Make) -> Scenario:
     return _disturbed(make(FirstChoices(case.lateness)), case)
 
 
-def _disturbed(made: Scenario, case: Case) -> Scenario:
-    world = made.world
+def _disturbed(run: Scenario, case: Case) -> Scenario:
+    world = run.world
     steps = {case.step, case.step + 2} if case.fault == "cancel twice" else {case.step}
 
     def interfere(step: int) -> None:
@@ -128,7 +130,7 @@ def _disturbed(made: Scenario, case: Case) -> Scenario:
             FAULTS[case.fault].do(world, client)
 
     world.interfere = interfere
-    return made
+    return run
 
 
 def runs(make: Make) -> Iterator[tuple[Case, Scenario]]:
@@ -140,22 +142,22 @@ def runs(make: Make) -> Iterator[tuple[Case, Scenario]]:
         for lateness in LATENESS if FAULTS[fault].gives_up else (0,):
             case = Case(fault, client, step, lateness)
             choices = FirstChoices(lateness)
-            made = _disturbed(make(choices), case)
-            yield case, made
+            run = _disturbed(make(choices), case)
+            yield case, run
             if not choices.asked:
                 break
 
 
 def _positions(make: Make) -> list[tuple[str, int, int]]:
     """Find each fault, client and step at which the fault has an effect."""
-    plain = make(FirstChoices())
-    world = plain.world
+    fault_free = make(FirstChoices())
+    world = fault_free.world
     found: list[tuple[str, int, int]] = []
 
-    def look(step: int) -> None:
+    def record(step: int) -> None:
         for name, fault in FAULTS.items():
             found.extend((name, client.index, step) for client in world.clients if fault.can(world, client))
 
-    world.interfere = look
-    plain.run()
+    world.interfere = record
+    fault_free.run()
     return sorted(found)
