@@ -299,32 +299,31 @@ def test_waiting_operations_fail_if_the_directory_cannot_be_created(monkeypatch:
 
 
 @pytest.mark.filterwarnings("ignore::coord.LocalServerNotice")
-def test_waiting_asyncio_operations_fail_if_the_directory_cannot_be_created(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_asyncio_operations_fail_if_the_directory_cannot_be_created(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setenv("COORD_LOCAL_DIR", "/dev/null/coord")
 
     async def job() -> None:
         """Never runs."""
 
-    async def main() -> None:
-        async with coord.aio.connect(timeout=None) as client:
-            waits: dict[str, Callable[[], Awaitable[object]]] = {
-                "lock": lambda: client.lock("x").acquire(),
-                "queue": lambda: client.queue("x").take(),
-                "election": lambda: client.election("x").campaign(),
-                "every": lambda: client.every(60, name="x").run(job),
-                "event": lambda: client.event("x").wait(),
-                "register": lambda: client.register("x", "a:1").open(),
-                "discover": lambda: client.discover("x").__aenter__(),
-                "config": lambda: client.config("x/").__aenter__(),
-                "watch": lambda: client.watch("x").open(),
-            }
-            for name, wait in waits.items():
-                with pytest.raises(LocalServerError, match="cannot create the directory"):
-                    await asyncio.wait_for(wait(), PATIENCE)
-                print(f"{name} says why")
-
-    asyncio.run(main())
+    async with coord.aio.connect(timeout=None) as client:
+        waits: dict[str, Callable[[], Awaitable[object]]] = {
+            "lock": lambda: client.lock("x").acquire(),
+            "queue": lambda: client.queue("x").take(),
+            "election": lambda: client.election("x").campaign(),
+            "every": lambda: client.every(60, name="x").run(job),
+            "event": lambda: client.event("x").wait(),
+            "register": lambda: client.register("x", "a:1").open(),
+            "discover": lambda: client.discover("x").__aenter__(),
+            "config": lambda: client.config("x/").__aenter__(),
+            "watch": lambda: client.watch("x").open(),
+        }
+        for name, wait in waits.items():
+            with pytest.raises(LocalServerError, match="cannot create the directory"):
+                await asyncio.wait_for(wait(), PATIENCE)
+            print(f"{name} says why")
 
 
 def test_a_too_long_socket_path_is_refused(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from typing import Any
 
@@ -81,15 +80,14 @@ def call(shop: Shop) -> Iterator[Call]:
         yield lambda method: int(methods[method](Empty()).value)
 
 
-def test_asyncio(shop: Shop) -> None:
-    async def answers() -> set[int]:
-        async with coord.aio.connect(shop.server.endpoint) as client:
-            with coord.aio.use_as_default(client):
-                async with async_channel("orders") as orders:
-                    stub = OrdersStub(orders)
-                    return {(await stub.Find(Empty())).value for _ in range(10)}
+async def test_asyncio(shop: Shop) -> None:
+    async with coord.aio.connect(shop.server.endpoint) as client:
+        with coord.aio.use_as_default(client):
+            async with async_channel("orders") as orders:
+                stub = OrdersStub(orders)
+                pids = {(await stub.Find(Empty())).value for _ in range(10)}
 
-    assert asyncio.run(answers()) == shop.pids
+    assert pids == shop.pids
 
 
 def test_health_and_fencing(shop: Shop) -> None:

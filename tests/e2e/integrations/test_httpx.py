@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 
 import httpx2
@@ -25,14 +24,13 @@ def call(shop: Shop) -> Iterator[Call]:
         yield lambda method: int(http.request(method, URL).raise_for_status().text)
 
 
-def test_asyncio(shop: Shop) -> None:
-    async def answers() -> set[int]:
-        mounts = {"all://*.coord.internal": async_transport()}
-        async with coord.aio.connect(shop.server.endpoint) as client, httpx2.AsyncClient(mounts=mounts) as http:
-            with coord.aio.use_as_default(client):
-                return {int((await http.get(URL)).text) for _ in shop.pids}
+async def test_asyncio(shop: Shop) -> None:
+    mounts = {"all://*.coord.internal": async_transport()}
+    async with coord.aio.connect(shop.server.endpoint) as client, httpx2.AsyncClient(mounts=mounts) as http:
+        with coord.aio.use_as_default(client):
+            pids = {int((await http.get(URL)).text) for _ in shop.pids}
 
-    assert asyncio.run(answers()) == shop.pids
+    assert pids == shop.pids
 
 
 test_works, test_server_restarted, test_clean_shutdown, test_holder_killed = SITUATIONS

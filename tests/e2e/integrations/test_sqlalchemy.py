@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
 import sys
 from collections.abc import Iterator
@@ -126,18 +125,16 @@ def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coor
                 fence(other, new)
 
 
-def test_asyncio(engine: Engine, url: str, endpoint: str) -> None:
-    async def run() -> None:
-        asynchronous = create_async_engine(url)
-        async with (
-            coord.aio.connect(endpoint) as client,
-            client.lock("stock") as held,
-            AsyncSession(asynchronous) as session,
-            session.begin(),
-        ):
-            await session.run_sync(fence, held)
-            await session.execute(text("UPDATE stock SET writer = 'a task'"))
-        await asynchronous.dispose()
+async def test_asyncio(engine: Engine, url: str, endpoint: str) -> None:
+    asynchronous = create_async_engine(url)
+    async with (
+        coord.aio.connect(endpoint) as client,
+        client.lock("stock") as held,
+        AsyncSession(asynchronous) as session,
+        session.begin(),
+    ):
+        await session.run_sync(fence, held)
+        await session.execute(text("UPDATE stock SET writer = 'a task'"))
+    await asynchronous.dispose()
 
-    asyncio.run(run())
     assert writer_of(engine) == "a task"

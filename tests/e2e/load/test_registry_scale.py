@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -61,14 +62,16 @@ class ChangeCounter:
         return self.count[ChangeKind.JOINED], self.count[ChangeKind.LEFT], self.count[ChangeKind.UPDATED]
 
 
+@pytest.fixture
+def endpoint() -> Iterator[str]:
+    """A bundled server for this test alone."""
+    with servers.running("bundled") as server:
+        yield server.endpoint
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_churn_reaches_every_view() -> None:
-    with servers.running("bundled") as server:
-        asyncio.run(churn(server.endpoint))
-
-
-async def churn(endpoint: str) -> None:
+async def test_churn_reaches_every_view(endpoint: str) -> None:
     async with (
         coord.aio.connect(endpoint, timeout=60) as registrar,
         coord.aio.connect(endpoint, timeout=60) as observer,
@@ -78,6 +81,7 @@ async def churn(endpoint: str) -> None:
         lease = (await registrar.lease.grant(600)).id
         await put(registrar, [make_instance(number) for number in range(LEAVE, INSTANCES)], lease)
         leaving = await asyncio.gather(*(registered(registrar, number) for number in range(LEAVE)))
+
         opened = [await views.enter_async_context(observer.discover("orders")) for _ in range(WATCHERS)]
         counters = [ChangeCounter() for _ in opened]
         listening = [group.create_task(counter.listen(view)) for counter, view in zip(counters, opened, strict=True)]

@@ -220,19 +220,16 @@ def test_proxies_calling_members(kind: str, chains: Chains, servers: Servers) ->
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_discovery(version: int, chains: Chains, servers: Servers) -> None:
+async def test_discovery(version: int, chains: Chains, servers: Servers) -> None:
     def config(url: str) -> ServerConfig:
         discovery = Discovery(url=f"{url}/token") if version == 2 else Discovery(token="token", endpoints=[url])
         return ServerConfig(discovery=replace(discovery, cacert=str(chains.ca)))
 
-    async def main() -> None:
-        searches = [asyncio.create_task(find_founders(config(url))) for url in servers.urls.values()]
-        await asyncio.to_thread(servers.check, chains.accepted("bundled", "s"))
-        for search in searches:
-            search.cancel()
-        await asyncio.wait(searches)
-
-    asyncio.run(main())
+    searches = [asyncio.create_task(find_founders(config(url))) for url in servers.urls.values()]
+    await asyncio.to_thread(servers.check, chains.accepted("bundled", "s"))
+    for search in searches:
+        search.cancel()
+    await asyncio.wait(searches)
 
 
 def test_the_client(chains: Chains, servers: Servers) -> None:
