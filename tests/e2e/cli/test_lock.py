@@ -82,17 +82,9 @@ def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, p
 
 def test_environment_and_exit_code_of_the_command(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "env"
-    arguments = (
-        "--endpoints",
-        server.endpoint,
-        "lock",
-        name,
-        "--",
-        "sh",
-        "-c",
-        "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 7",
-    )
-    with coord(*arguments) as process:
+    script = "echo $ETCD_LOCK_KEY $ETCD_LOCK_REV; exit 7"
+
+    with coord("--endpoints", server.endpoint, "lock", name, "--", "sh", "-c", script) as process:
         assert process.wait_for_exit() == 7
         key, fence = process.stdout.text.split()
         assert key.startswith(name + "/")

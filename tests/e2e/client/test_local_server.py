@@ -320,6 +320,7 @@ async def test_waiting_asyncio_operations_fail_if_the_directory_cannot_be_create
             "config": lambda: client.config("x/").__aenter__(),
             "watch": lambda: client.watch("x").open(),
         }
+
         for name, wait in waits.items():
             with pytest.raises(LocalServerError, match="cannot create the directory"):
                 await asyncio.wait_for(wait(), PATIENCE)

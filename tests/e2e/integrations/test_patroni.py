@@ -33,6 +33,7 @@ class Node:
         self._address, api = (f"127.0.0.1:{port.number}" for port in self._ports)
         self._data = folder / name
         self.settings = folder / f"{name}.yaml"
+
         settings = {
             "scope": "shop",
             "name": name,

@@ -57,6 +57,7 @@ class Member:
         self.inside = False
         self.removed = False
         self.gone = False
+
         self._simulation = simulation
         self._events = simulation.events
         self._chance = simulation.chance
@@ -65,6 +66,7 @@ class Member:
         self._send = simulation.network.send
         self._current_ready: Ready | None = None
         self._waiting: list[tuple[Callable[[Any], None], Any]] = []
+
         drift = self._shape.drift
         self.rate = 1 - drift / 2 + drift * self._chance()
         self._batching = self._shape.batching

@@ -84,7 +84,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
     },
     event.EventScenario: {"default": event.Shape(cycles=1)},
     handover.HandoverScenario: {"default": handover.Shape(adopters=(1,), waiters=0, hold=0.0)},
-    latch.LatchScenario: {"default": latch.Shape(counters=(1,), each=2, count=2)},
+    latch.LatchScenario: {"default": latch.Shape(counters=(1,), calls=2, count=2)},
     lock.LockScenario: {
         "two clients": lock.Shape(programs=(1, 1)),
         "two threads of one client": lock.Shape(programs=(2,)),
@@ -136,7 +136,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
         "two of two and one that waits": semaphore.Shape(programs=(1, 2), hold=0.0),
         "two limits": semaphore.Shape(programs=(1, 1), demands=((20, 9), (10, 2)), hold=2.0),
     },
-    stm.StmScenario: {"default": stm.Shape(each=1)},
+    stm.StmScenario: {"default": stm.Shape(transactions=1)},
     topic.TopicScenario: {
         "two publish and trim": topic.Shape(publishers=(1, 1), messages=2, readers=(), late=False, keep=1),
         "one publishes, two read": topic.Shape(publishers=(1,), messages=2, readers=(1,), keep=1),

@@ -36,7 +36,7 @@ class Shape:
     Attributes:
         movers: Number of transferring coroutines of each client.
         guards: Number of coroutines that drop a duty if the other is covered, and later resume it.
-        each: Transactions per coroutine.
+        transactions: Transactions per coroutine.
         limit: Timeout of a transaction.
         attempts: Maximum number of runs.
         think: Seconds between a function's reads.
@@ -46,7 +46,7 @@ class Shape:
 
     movers: tuple[int, ...] = (1, 1)
     guards: int = 0
-    each: int = 3
+    transactions: int = 3
     limit: float = 20.0
     attempts: int = 10
     think: float = 0.0
@@ -83,7 +83,7 @@ class StmScenario(Scenario):
             client.start(self._disturb(client))
 
     async def _move_all(self, client: SimClient) -> None:
-        for number in range(self.shape.each):
+        for number in range(self.shape.transactions):
             source = ACCOUNTS[number % 3]
             target = ACCOUNTS[(number + 1 + client.index) % 3]
 
@@ -107,7 +107,7 @@ class StmScenario(Scenario):
         attempt.write(Put(mark))
 
     async def _guard_all(self, client: SimClient, mine: int) -> None:
-        for _ in range(self.shape.each):
+        for _ in range(self.shape.transactions):
 
             async def guard(attempt: Attempt, mark: bytes) -> None:
                 done = [await attempt.get(key) for key in DUTIES]
@@ -136,6 +136,7 @@ class StmScenario(Scenario):
 
         level = isolation_level(shape.isolation)
         runner = TransactionRunner(backend, body, level, shape.attempts, (), lambda: self.world.choices.number(4) / 4)
+
         try:
             self.entered.append(await runner.execute(backend.now() + shape.limit))
         except OutcomeUnknown:
@@ -148,7 +149,7 @@ class StmScenario(Scenario):
                 raise Violation(f"{mark!r} succeeded and was applied {self._times[mark]} times; expected once")
 
     async def _disturb(self, client: SimClient) -> None:
-        for _ in range(self.shape.each * 2):
+        for _ in range(self.shape.transactions * 2):
             try:
                 await client.backend.txn(Txn(then=(Delete(FLAG),)), deadline=client.backend.now() + 1)
             except (OutcomeUnknown, CallTimeout, Unavailable):
@@ -188,7 +189,7 @@ def build(seed: int) -> StmScenario:
     shape = Shape(
         movers=chance.choice(((1, 1), (2,), (2, 1), (1, 1, 1))),
         guards=chance.choice((0, 0, 2, 3)),
-        each=chance.choice((2, 3, 5)),
+        transactions=chance.choice((2, 3, 5)),
         limit=chance.choice((2.0, 20.0, 20.0)),
         attempts=chance.choice((2, 10, 50)),
         think=chance.choice((0.0, 0.0, 0.3)),
