@@ -263,7 +263,7 @@ def test_invalid_arguments() -> None:
         client.stm(lambda txn: txn.delete(""))
 
 
-def test_concurrent_first_reads_use_one_revision() -> None:
+async def test_concurrent_first_reads_use_one_revision() -> None:
     """A read-only transaction has no commit that could detect reads at different revisions."""
     sandbox = Sandbox()
 
@@ -280,4 +280,4 @@ def test_concurrent_first_reads_use_one_revision() -> None:
     async def both(txn: AsyncTransaction) -> list[str]:
         return [item.text for item in await asyncio.gather(txn.get("a"), txn.get("b")) if item is not None]
 
-    assert asyncio.run(Interleaved(sandbox, 1).stm(both)) == ["100", "0"]
+    assert await Interleaved(sandbox, 1).stm(both) == ["100", "0"]

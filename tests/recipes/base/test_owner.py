@@ -28,14 +28,13 @@ def test_what_is_stored_is_read_again() -> None:
     assert str(owner) == f"{owner.task} on {owner.host} (pid {owner.pid})"
 
 
-def test_a_task_is_named_by_its_task() -> None:
-    async def program() -> bytes:
+async def test_a_task_is_named_by_its_task() -> None:
+    async def describe() -> bytes:
         return describe_caller(Client())
 
-    async def main() -> bytes:
-        return await asyncio.create_task(program(), name="packer")
+    stored = await asyncio.create_task(describe(), name="packer")
 
-    assert parse_owner(asyncio.run(main())).task == "packer"
+    assert parse_owner(stored).task == "packer"
 
 
 @pytest.mark.parametrize("value", [b"", b"node-7", b"\xff\xfe", b"[1]", b"7", b"null", b'"x"'])

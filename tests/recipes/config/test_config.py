@@ -241,16 +241,13 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
     assert reported.new == {"level": "debug"}
 
 
-def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(3)
 
-    async def main() -> None:
-        async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
-            await opened.update({"level": "debug"})
-            assert await asyncio.to_thread(reported.handled.wait, 30)
-
-    asyncio.run(main())
+    async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
+        await opened.update({"level": "debug"})
+        assert await asyncio.to_thread(reported.handled.wait, 30)
     assert reported.new == {"level": "debug"}
 
 

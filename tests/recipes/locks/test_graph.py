@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 
 import pytest
@@ -117,7 +116,7 @@ def test_it_is_read_at_one_revision() -> None:
         sandbox.server.txn(Txn(then=(Put(b"shop/12"), Put(b"shop/a/config"))))
         sandbox.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but without a lease
         client.requests.clear()
-        graph = Reader(client).lock_graph("shop/")
+        graph = run_blocking(read_graph(client, "shop/", None))
         assert [(each.name, each.kind, each.permits) for each in graph.locks] == [
             ("shop/a", "lock", 0),
             ("shop/b", "rwlock", 0),
@@ -126,18 +125,12 @@ def test_it_is_read_at_one_revision() -> None:
         assert all(len(each.holders) == 1 for each in graph.locks)
         assert graph.revision == sandbox.server.machine.revision
         assert len(client.requests) == 4  # three ranges, and their queue entries
-        assert {each.name for each in Reader(client).lock_graph("").locks} == {"shop/a", "shop/b", "shop/c", "other"}
-
-
-class Reader:
-    """Reads a graph through a backend, on both APIs."""
-
-    def __init__(self, client: object) -> None:
-        self.client = client
-
-    def lock_graph(self, prefix: str) -> LockGraph:
-        graph: LockGraph = asyncio.run(read_graph(self.client, prefix, None))  # type: ignore[arg-type]  # a direct backend
-        return graph
+        assert {each.name for each in run_blocking(read_graph(client, "", None)).locks} == {
+            "shop/a",
+            "shop/b",
+            "shop/c",
+            "other",
+        }
 
 
 def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
@@ -145,7 +138,7 @@ def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
     client = sandbox.client()
     sandbox.server.grant(0x1F, 60)
     sandbox.server.txn(Txn(then=(Put(b"shop/1f", b"", 0x1F),)))
-    (state,) = Reader(client).lock_graph("shop").locks
+    (state,) = run_blocking(read_graph(client, "shop", None)).locks
     assert who(state.contenders[0]) == "lease 1f"
 
 
@@ -157,7 +150,7 @@ def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     held = [Lock(client, f"shop/{number}").acquire() for number in range(5)]
     for number in range(7):
         sandbox.server.put(b"shop/x%d" % number, b"")
-    assert len(Reader(client).lock_graph("shop/").locks) == len(held)
+    assert len(run_blocking(read_graph(client, "shop/", None)).locks) == len(held)
 
 
 def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +169,7 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
         return answer
 
     client.range = compacted  # type: ignore[method-assign,assignment]  # the network between
-    graph = Reader(client).lock_graph("shop/")
+    graph = run_blocking(read_graph(client, "shop/", None))
     assert graph.locks[0].contenders[0].key == held.key
     assert graph.revision == sandbox.server.machine.revision
 

@@ -62,13 +62,10 @@ def test_nested_acquisitions_share_one_timer() -> None:
         lock.acquire()
 
 
-def test_an_asyncio_block_is_cancelled() -> None:
-    async def main() -> None:
+async def test_an_asyncio_block_is_cancelled() -> None:
+    with pytest.raises(LockLost, match="overdue"):
         async with coord.aio.connect("memory://") as client, client.lock("stock", max_hold=0.2):
             await asyncio.Event().wait()
-
-    with pytest.raises(LockLost, match="overdue"):
-        asyncio.run(main())
 
 
 @pytest.mark.parametrize("options", [{"max_hold": 0}, {"max_hold": "soon"}, {"label": 7}, {"label": "x" * 201}])

@@ -94,21 +94,18 @@ def close(part: Partitioner) -> None:
     part.close()
 
 
-def test_releasing_a_shard_cancels_the_task_that_works_on_it() -> None:
+async def test_releasing_a_shard_cancels_the_task_that_works_on_it() -> None:
     async def work(shard: AsyncShard) -> None:
         async with shard:
             await asyncio.Event().wait()
 
-    async def main() -> None:
-        async with coord.aio.connect("memory://") as client, client.partitioner("orders", shards=2) as first:
-            works = {asyncio.create_task(work(shard)): number for number, shard in first.owned.items()}
-            async with client.partitioner("orders", shards=2), asyncio.timeout(60):
-                (done,), _ = await asyncio.wait(works, return_when=asyncio.FIRST_COMPLETED)
-                assert isinstance(done.exception(), ShardLost)
-                assert works[done] not in first.owned
-        await asyncio.gather(*works, return_exceptions=True)
-
-    asyncio.run(main())
+    async with coord.aio.connect("memory://") as client, client.partitioner("orders", shards=2) as first:
+        works = {asyncio.create_task(work(shard)): number for number, shard in first.owned.items()}
+        async with client.partitioner("orders", shards=2), asyncio.timeout(60):
+            (done,), _ = await asyncio.wait(works, return_when=asyncio.FIRST_COMPLETED)
+            assert isinstance(done.exception(), ShardLost)
+            assert works[done] not in first.owned
+    await asyncio.gather(*works, return_exceptions=True)
 
 
 def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:

@@ -348,12 +348,12 @@ def test_a_job_that_is_never_acknowledged_is_requeued_with_a_warning(sandbox: Sa
     assert drain(mail) == ["x"]
 
 
-def test_asyncio_cancels_the_block_of_a_lost_job(sandbox: Sandbox) -> None:
+async def test_asyncio_cancels_the_block_of_a_lost_job(sandbox: Sandbox) -> None:
     async def work(client: Any) -> None:
         async with aio.Queue(client, "mail").take():
             client.lose()
             await asyncio.sleep(60)
 
-    mail_queue(sandbox, "x")
+    await aio.Queue(sandbox.client(), "mail", ttl=600).put("x")
     with pytest.raises(JobLost):
-        asyncio.run(work(sandbox.client()))
+        await work(sandbox.client())
