@@ -24,6 +24,7 @@ from tests.support.waiting import PATIENCE
 
 
 def grant_lease(driver: ManualDriver) -> int:
+    """Grant the pending request for a lease, and return the lease's ID."""
     request = driver.take(Grant)
     driver.answer(request, LeaseGrant(request.lease, request.ttl))
     lease: int = request.lease
@@ -31,6 +32,7 @@ def grant_lease(driver: ManualDriver) -> int:
 
 
 def next_put(driver: ManualDriver) -> tuple[Commit, Put]:
+    """Return the keeper's next request, which must be a put, and its operation."""
     commit = driver.take(Commit)
     op: Any = commit.txn.then[0]
     assert isinstance(op, Put)
@@ -38,6 +40,7 @@ def next_put(driver: ManualDriver) -> tuple[Commit, Put]:
 
 
 def stored_declaration(driver: ManualDriver, value: bytes = b"1") -> Declaration:
+    """Declare the key "k", and complete its grant and its put."""
     declaration = driver.keeper.declare(b"k", value, 10)
     grant_lease(driver)
     commit, _ = next_put(driver)
@@ -49,9 +52,11 @@ def test_a_new_lease_is_requested_if_a_put_finds_none() -> None:
     driver = ManualDriver()
     session = driver.session(10)
     driver.keeper.declare(b"k", b"1", 10)
+
     commit, _ = next_put(driver)
     driver.answer(commit, error=LeaseNotFound("gone"))
     assert session.cause == "expired"
+
     fresh = grant_lease(driver)
     assert next_put(driver)[1].lease == fresh
 
@@ -60,10 +65,12 @@ def test_failed_puts_are_repeated() -> None:
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     grant_lease(driver)
+
     for error in (Unavailable("down"), SpaceExceeded("full", code=8, text="full")):
         driver.answer(next_put(driver)[0], error=error)
         assert declaration.error is None
         driver.clock.advance(1)
+
     driver.answer(next_put(driver)[0], DONE)
     assert declaration.lease is not None
 
@@ -76,6 +83,8 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
     caplog.set_level("INFO", "coord.ownership")
     driver = ManualDriver()
     stored_declaration(driver)
+
+    # The lease expires, and the full server refuses five grants and one put.
     driver.clock.advance(30)
     driver.poll()
     for _ in range(5):
@@ -84,7 +93,9 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
     grant_lease(driver)
     driver.answer(next_put(driver)[0], error=FULL)
     driver.clock.advance(2)
+
     driver.answer(next_put(driver)[0], DONE)
+
     log_queue.flush(PATIENCE)
     assert [record.getMessage() for record in caplog.records] == [
         "the key b'k' is missing from the store: full",
@@ -97,9 +108,11 @@ def test_refused_grants_are_repeated_with_pauses() -> None:
     driver = ManualDriver()
     driver.keeper.declare(b"k", b"1", 10)
     begun = driver.clock.now()
+
     for _ in range(20):
         driver.answer(driver.take(Grant), error=PermissionDenied("no", code=7, text="no"))
         driver.clock.advance(max(0.0, driver.due_in() or 0.0))
+
     assert 10 < driver.clock.now() - begun <= 20
 
 
@@ -109,10 +122,12 @@ def test_a_refused_grant_is_reported_to_callers_and_repeated_for_a_declared_key(
     reported: list[object] = []
     driver.poll()
     driver.keeper.request_session(10, reported.append)
+
     refusal = PermissionDenied("no", code=7, text="no")
     driver.answer(driver.take(Grant), error=refusal)
     assert reported == [refusal]
     assert driver.keeper.last_error(10) is refusal
+
     driver.clock.advance(1)
     lease = grant_lease(driver)
     driver.answer(next_put(driver)[0], DONE)
@@ -124,11 +139,15 @@ def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arri
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"old", 10)
     grant_lease(driver)
+
     lost, _ = next_put(driver)
     driver.answer(lost, error=OutcomeUnknown("lost"))
+
     declaration.update(b"new")
     driver.answer(next_put(driver)[0], DONE)
     assert declaration.lease is not None
+
+    # Answer every request until the lost put can no longer arrive, and collect the puts.
     seen: list[Put] = []
     while driver.clock.now() < lost.deadline + SERVER_REQUEST_TIMEOUT + 1:
         for request in driver.poll():
@@ -143,6 +162,7 @@ def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arri
         due = driver.due_in()
         assert due is not None
         driver.clock.advance(max(0.0, due))
+
     assert [put.value for put in seen] == [b"new"]
 
 
@@ -152,11 +172,14 @@ def test_a_permanent_refusal_is_reported_and_the_put_is_not_repeated() -> None:
     reported: list[Any] = []
     declaration.subscribe(lambda: reported.append(declaration.error))
     grant_lease(driver)
+
     driver.answer(next_put(driver)[0], error=PermissionDenied("no", code=7, text="no"))
     assert isinstance(declaration.error, PermissionDenied)
     assert isinstance(reported[-1], PermissionDenied)
+
     driver.clock.advance(3)
     assert not driver.poll()
+
     declaration.update(b"2")
     assert declaration.error is None
     assert next_put(driver)[1].value == b"2"
@@ -166,19 +189,24 @@ def test_withdrawing_deletes_only_our_own_key() -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     lease = declaration.lease
+
     declaration.withdraw()
     declaration.withdraw()
+
     commit = driver.take(Commit)
     compare = commit.txn.compares[0]
     assert compare.key == b"k"
     assert compare.attribute == Attribute.LEASE
     assert compare.operand == lease
     assert commit.txn.then == (Delete(b"k"),)
+
+    # A failed deletion is repeated.
     driver.answer(commit, error=Unavailable("down"))
     assert declaration.stage is Stage.WITHDRAWN
     driver.clock.advance(1)
     driver.answer(driver.take(Commit), DONE)
     assert declaration.stage is Stage.ENDED
+
     with pytest.raises(ClosedError):
         declaration.update(b"2")
     driver.clock.advance(1)
@@ -197,11 +225,15 @@ def test_the_deletion_is_repeated_after_an_unanswered_put() -> None:
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     grant_lease(driver)
+
     lost, _ = next_put(driver)
     driver.answer(lost, error=OutcomeUnknown("lost"))
+
     declaration.withdraw()
     driver.answer(driver.take(Commit), DONE)
     assert declaration.stage is Stage.WITHDRAWN
+
+    # The second deletion is sent only once the lost put can no longer arrive.
     while declaration.stage is not Stage.ENDED:
         for request in driver.poll():
             driver.requests.remove(request)
@@ -217,12 +249,15 @@ def test_closing_ends_declarations_and_revokes() -> None:
     declaration = stored_declaration(driver)
     reported: list[Stage] = []
     declaration.subscribe(lambda: reported.append(declaration.stage))
+
     driver.keeper.close(driver.clock.now() + 1)
     assert declaration.stage is Stage.ENDED
     assert isinstance(declaration.error, ClosedError)
     assert reported == [Stage.ENDED]
+
     driver.answer(driver.take(Revoke))
     assert driver.keeper.closed
+
     with pytest.raises(ClosedError):
         driver.keeper.declare(b"k", b"1", 10)
 
@@ -232,13 +267,17 @@ def test_only_one_request_is_in_flight() -> None:
     declaration = driver.keeper.declare(b"k", b"old", 10)
     grant_lease(driver)
     first, _ = next_put(driver)
+
     declaration.update(b"new")
     assert not driver.poll(), "with two puts in flight, the older one might be executed last"
+
     driver.answer(first, DONE)
     second, put = next_put(driver)
     assert put.value == b"new"
+
     declaration.withdraw()
     assert not driver.poll(), "the put might be executed after the deletion"
+
     driver.answer(second, DONE)
     driver.answer(driver.take(Commit), DONE)
     assert declaration.stage is Stage.ENDED
@@ -248,13 +287,18 @@ def test_the_additional_put_is_repeated_if_it_fails() -> None:
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"old", 60)
     grant_lease(driver)
+
     lost, _ = next_put(driver)
     driver.answer(lost, error=OutcomeUnknown("lost"))
+
     driver.clock.advance(1)
     driver.answer(next_put(driver)[0], DONE)
+
+    # Once the lost put can no longer arrive, the keeper puts the value once more.
     driver.clock.move_to(lost.deadline + SERVER_REQUEST_TIMEOUT)
     driver.answer(next_put(driver)[0], error=Unavailable("down"))
     assert declaration.lease is not None
+
     driver.clock.advance(1)
     driver.answer(next_put(driver)[0], DONE)
     driver.clock.advance(1)
@@ -265,20 +309,25 @@ def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None
     driver = ManualDriver()
     stored_declaration(driver).withdraw()
     deletion = driver.take(Commit)
+
     fresh = driver.keeper.declare(b"k", b"2", 60)
     grant_lease(driver)
     assert not driver.poll(), "the deletion in flight might be executed after the put"
+
+    # The deletion's outcome is unknown, so it may arrive at any time.
     driver.answer(deletion, error=OutcomeUnknown("lost"))
     commit, put = next_put(driver)
     assert put.value == b"2"
     driver.answer(commit, DONE)
     assert fresh.lease is not None
+
     driver.clock.advance(20)
     assert not [request for request in driver.poll() if isinstance(request, Commit)]
+
     meant = deletion.txn.compares[1]
-    assert (meant.key, meant.attribute, meant.operand) == (b"k", Attribute.MOD, DONE.header.revision + 1), (
-        "a deletion that arrives late finds a later revision"
-    )
+    assert meant.key == b"k"
+    assert meant.attribute == Attribute.MOD
+    assert meant.operand == DONE.header.revision + 1, "a deletion that arrives late finds a later revision"
 
 
 def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
@@ -287,8 +336,11 @@ def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
     lease = grant_lease(driver)
     driver.answer(next_put(driver)[0], error=OutcomeUnknown("lost"))
     declaration.withdraw()
+
+    # The deletion fails, because the unanswered put was applied at revision 9.
     found = KeyValue(b"k", mod_revision=9, lease=lease)
     driver.answer(driver.take(Commit), TxnResult(Header(revision=9), False, (RangeResult(Header(), (found,)),)))
+
     second = driver.take(Commit)
     assert second.txn.compares[1].operand == 10
     assert declaration.stage is Stage.WITHDRAWN
@@ -312,18 +364,23 @@ def test_a_deletion_that_is_refused_permanently_is_not_repeated() -> None:
 def test_there_is_no_busy_loop_while_a_session_is_requested() -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
+
+    # The renewal finds the lease expired, so the keeper requests a new one.
     driver.clock.advance(5)
     driver.answer(driver.take(Renew), 0)
     asked = driver.take(Grant)
+
     declaration.update(b"2")
     driver.poll()
     due = driver.due_in()
     assert due is None or due > 0
+
     driver.answer(asked, LeaseGrant(asked.lease, asked.ttl))
     assert next_put(driver)[1].value == b"2"
 
 
 def key_found(value: bytes, lease: int, revision: int) -> TxnResult:
+    """Return the result of a transaction whose comparison failed, with the key that it found."""
     item = KeyValue(b"k", value, mod_revision=revision, lease=lease)
     return TxnResult(Header(revision=revision), False, (RangeResult(Header(), (item,)),))
 
@@ -333,12 +390,15 @@ def test_the_key_is_deleted_after_its_final_value_was_put() -> None:
     declaration = stored_declaration(driver)
     lease = declaration.lease
     assert lease is not None
+
+    # The put of the final value gets no response, and its retry finds that it was applied.
     declaration.withdraw(b"bye")
     driver.answer(driver.take(Commit), error=OutcomeUnknown("lost"))
     driver.clock.advance(1)
     again, put = next_put(driver)
     assert put.value == b"bye"
     driver.answer(again, key_found(b"bye", lease, 8))
+
     deletion = driver.take(Commit)
     assert isinstance(deletion.txn.then[0], Delete)
     assert deletion.txn.compares[1].operand == 9, "the first put was executed"
@@ -351,11 +411,15 @@ def test_a_final_value_that_was_overwritten_is_put_again() -> None:
     declaration = stored_declaration(driver)
     lease = declaration.lease
     assert lease is not None
+
     declaration.withdraw(b"bye")
     driver.answer(next_put(driver)[0], DONE)
+
+    # The deletion finds another value.
     driver.answer(driver.take(Commit), key_found(b"late update", lease, 9))
     again, put = next_put(driver)
     assert put.value == b"bye"
+
     driver.answer(again, key_found(b"a later one", lease, 11))
     assert next_put(driver)[1].value == b"bye", "the key has another value again"
 
@@ -364,9 +428,11 @@ def test_a_final_value_that_was_overwritten_is_put_again() -> None:
 def test_the_key_is_deleted_if_its_final_value_cannot_be_put(error: Exception) -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
+
     declaration.withdraw(b"bye")
     final_value, _ = next_put(driver)
     driver.keeper.on_done(final_value, None, error, driver.clock.now())  # type: ignore[arg-type]  # both are CoordErrors
+
     assert isinstance(driver.take(Commit).txn.then[0], Delete)
 
 
@@ -375,8 +441,10 @@ def test_closing_waits_for_final_values() -> None:
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
     final_value, _ = next_put(driver)
+
     driver.keeper.close(driver.clock.now() + 1)
     assert not driver.poll(), "nothing is revoked yet"
+
     driver.answer(final_value, DONE)
     assert declaration.stage is Stage.ENDED
     driver.answer(driver.take(Revoke), None)
@@ -388,10 +456,12 @@ def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
     final_value, _ = next_put(driver)
+
     driver.keeper.close(driver.clock.now() + 1)
     driver.answer(final_value, error=Unavailable("down"))
     assert not driver.keeper.closed
-    assert driver.due_in() == pytest.approx(0.1), "the final_value is put again"
+    assert driver.due_in() == pytest.approx(0.1), "the final value is put again"
+
     driver.clock.advance(0.5)
     driver.answer(driver.take(Revoke), None)
     assert driver.keeper.closed
@@ -403,24 +473,30 @@ def test_updates_are_put_at_their_pace_and_the_latest_value_wins() -> None:
     declaration = driver.keeper.declare(b"k", b"0", 10, 2.0)
     grant_lease(driver)
     driver.answer(next_put(driver)[0], DONE)
+
     wakes = driver.wakes
     for number in range(1000):
         declaration.update(b"%d" % number)
     assert driver.wakes == wakes + 1, "many updates wake the keeper once"
     assert not driver.poll()
     assert driver.due_in() == 2.0
+
     driver.clock.advance(2.0)
     commit, put = next_put(driver)
     assert put.value == b"999"
+
+    # An update during a put waits for the next turn.
     declaration.update(b"last")
     driver.answer(commit, DONE)
     assert declaration.lease is None, "the last value is not stored yet"
     assert not driver.poll()
+
     driver.clock.advance(2.0)
     commit, put = next_put(driver)
     assert put.value == b"last"
     driver.answer(commit, DONE)
     assert declaration.lease is not None
+
     driver.clock.advance(0.1)
     declaration.withdraw(b"bye")
-    assert next_put(driver)[1].value == b"bye", "a final_value does not wait"
+    assert next_put(driver)[1].value == b"bye", "a final value does not wait"

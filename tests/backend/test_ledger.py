@@ -58,6 +58,7 @@ def used_ticket(driver: ManualDriver) -> Ticket:
 
 
 def next_key(driver: ManualDriver) -> bytes:
+    """Return the key of a new ticket that may reuse an earlier key."""
     return driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True).key
 
 
@@ -65,8 +66,10 @@ def test_a_key_is_reused_if_all_requests_about_it_were_answered() -> None:
     driver = ManualDriver()
     first = used_ticket(driver)
     assert used_ticket(driver).key == first.key
+
     assert driver.keeper.ledger.new_ticket(driver.session(), b"n").key != first.key, "only if the caller allows it"
     assert driver.keeper.ledger.new_ticket(driver.session(), b"other", again=True).key.startswith(b"other/")
+
     second = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
     assert second.key == first.key
     assert next_key(driver) != first.key, "two calls never have the same key"
@@ -75,11 +78,14 @@ def test_a_key_is_reused_if_all_requests_about_it_were_answered() -> None:
 def test_a_key_is_not_reused_if_a_creation_may_arrive_late() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
+
     for _ in range(2):  # the first never gets a response
         driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
+
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
+
     deletions_during(driver, 60)
     assert ticket.owner is TicketOwner.NOBODY
     assert next_key(driver) != ticket.key
@@ -88,9 +94,11 @@ def test_a_key_is_not_reused_if_a_creation_may_arrive_late() -> None:
 def test_a_key_is_not_reused_if_the_keeper_deleted_it() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
+
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)  # the caller's deletion is interrupted
+
     deletions_during(driver, 60)
     assert ticket.owner is TicketOwner.NOBODY
     assert next_key(driver) != ticket.key
@@ -102,10 +110,13 @@ def test_a_key_that_two_threads_released_is_not_reused() -> None:
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
+
     for _ in range(2):
         assert driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     assert next_key(driver) != ticket.key, "the other deletion may still arrive"
+
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     assert next_key(driver) != ticket.key
 
@@ -119,6 +130,7 @@ def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> Non
     ledger.end_creation(ticket)
     ledger.release(ticket, driver.clock.now())
 
+    # The caller's deletion is acknowledged just after the keeper has copied its list.
     class Interleaved(dict[bytes, Ticket]):
         def values(self) -> Any:
             copied = list(super().values())
@@ -133,8 +145,10 @@ def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> Non
 def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
     driver = ManualDriver()
     first = used_ticket(driver)
+
     first.session.mark_lost("expired")
     driver.poll()
+
     assert driver.session() is not first.session
     assert next_key(driver) != first.key
     assert not [key for kept in driver.keeper.ledger._reusable.values() for key in kept]
@@ -144,11 +158,13 @@ def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
     driver = ManualDriver()
     ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
+
     pauses = []
     for _ in range(8):
         driver.answer(driver.take(Commit), error=Unavailable("down"))
         pauses.append(ticket.delete_at - driver.clock.now())
         driver.clock.move_to(ticket.delete_at)
+
     assert pauses == sorted(pauses)
     assert pauses[0] == pytest.approx(0.1)
     assert pauses[-1] == pytest.approx(2.0)
@@ -158,6 +174,7 @@ def test_a_deletion_without_a_result_is_requested_again() -> None:
     driver = ManualDriver()
     ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
+
     forgotten = driver.take(Commit)
     driver.clock.move_to(forgotten.deadline + 1.01)
     assert deleted(driver.take(Commit)) == [ticket.key]
@@ -168,6 +185,7 @@ def ticket_with_late_creation(driver: ManualDriver) -> Ticket:
     ticket = driver.keeper.ledger.new_ticket(driver.session(60), b"n")
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+
     driver.clock.advance(1 + SERVER_REQUEST_TIMEOUT)
     driver.answer(driver.take(Commit), error=OutcomeUnknown("frozen"))
     driver.clock.move_to(ticket.delete_at)
@@ -178,10 +196,13 @@ def ticket_with_late_creation(driver: ManualDriver) -> Ticket:
 def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -> None:
     driver = ManualDriver()
     ticket = ticket_with_late_creation(driver)
+
     assert ticket.owner is TicketOwner.NOBODY, "nobody waits for the repetitions"
     assert not driver.keeper.tickets
+
     began = driver.clock.now()
     commits = deletions_during(driver, 600)
+
     assert {key for commit in commits for key in deleted(commit)} == {ticket.key}
     assert commits[0].sent <= began + 0.2
     assert commits[-1].sent >= began + 200, "a member may be frozen for long without being noticed"
@@ -198,10 +219,14 @@ def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
 def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
+
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     began = driver.clock.now()
+
     driver.keeper.ledger.deleted(ticket, began)
+
+    # The creation was never answered, so the keeper keeps deleting the key.
     commits = deletions_during(driver, 30)
     assert commits[0].sent <= began + 0.2
     assert len(commits) <= 7
@@ -210,13 +235,17 @@ def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted()
 def test_the_response_to_a_second_creation_does_not_settle_the_first() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
+
+    # Two creations are sent, and only the second is answered.
     first = driver.clock.now() + 5
     driver.keeper.ledger.begin_creation(ticket, first)
     driver.clock.advance(1)
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
+
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
+
     commits = deletions_during(driver, 30)
     assert commits[-1].sent >= first + SERVER_REQUEST_TIMEOUT
     assert ticket.owner is TicketOwner.NOBODY
@@ -242,8 +271,10 @@ def test_a_limit_cannot_be_extended_after_it_has_passed() -> None:
 def test_releasing_a_ticket_removes_its_limit() -> None:
     driver = ManualDriver()
     ticket, _guard, reported = limited_ticket(driver, 3)
+
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
+
     assert not deletions_during(driver, 10)
     assert reported == []
     assert not driver.keeper.ledger.limit(ticket, driver.clock.now() + 10, lambda: None)
@@ -252,9 +283,11 @@ def test_releasing_a_ticket_removes_its_limit() -> None:
 def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
     driver = ManualDriver()
     ticket = created_ticket(driver)
+
     driver.keeper.lose(ticket.session, "history")
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     assert driver.keeper.tickets == [ticket]
+
     driver.clock.advance(2)
     driver.answer(driver.take(Revoke))
     assert not driver.keeper.tickets
@@ -263,8 +296,10 @@ def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
 def test_deletions_are_sent_in_batches() -> None:
     driver = ManualDriver()
     tickets = [created_ticket(driver) for _ in range(BATCH_LIMIT + 3)]
+
     for ticket in tickets:
         driver.keeper.ledger.release(ticket, driver.clock.now())
+
     sizes = [len(request.txn.then) for request in driver.poll() if isinstance(request, Commit)]
     assert sizes == [BATCH_LIMIT, 3]
 
@@ -273,9 +308,11 @@ def test_closing_revokes_leases_instead_of_deleting_keys() -> None:
     driver = ManualDriver()
     ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
+
     driver.keeper.close(driver.clock.now() + 1)
     requests = driver.poll()
     assert [type(request) for request in requests] == [Revoke]
+
     driver.answer(requests[0])
     assert driver.keeper.closed
     assert not driver.keeper.tickets
@@ -286,12 +323,14 @@ def test_acknowledged_releases_do_not_wake_the_keeper_each_time() -> None:
     session = driver.session()
     driver.keeper.next_wake()
     woken = driver.wakes
+
     for _ in range(10):
         ticket = driver.keeper.ledger.new_ticket(session, b"n")
         driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
         driver.keeper.ledger.end_creation(ticket)
         driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
         driver.keeper.ledger.deleted(ticket, driver.clock.now())
+
     assert driver.wakes == woken + 1
 
 
@@ -300,8 +339,10 @@ def test_a_release_that_is_not_acknowledged_wakes_the_keeper_in_time() -> None:
     ticket = created_ticket(driver)
     asleep_until = driver.keeper.next_wake()
     woken = driver.wakes
+
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     assert driver.wakes > woken
+
     planned = driver.keeper.next_wake()
     assert planned is not None
     assert asleep_until is None or planned < asleep_until
@@ -315,8 +356,10 @@ def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
     asleep_until = driver.keeper.next_wake()
     woken = driver.wakes
+
     driver.keeper.ledger.deleted(ticket, driver.clock.now())
     assert driver.wakes > woken
+
     planned = driver.keeper.next_wake()
     assert planned is not None
     assert asleep_until is not None
@@ -330,6 +373,7 @@ def test_a_limit_wakes_the_keeper_in_time() -> None:
     driver.keeper.ledger.hold(ticket, guard)
     driver.keeper.next_wake()
     woken = driver.wakes
+
     assert driver.keeper.ledger.limit(ticket, driver.clock.now() + 3, lambda: None)
     assert driver.wakes > woken
     assert driver.keeper.next_wake() == driver.clock.now() + 3
@@ -346,6 +390,7 @@ def test_a_ticket_may_be_removed_during_a_garbage_collection_in_the_keeper() -> 
         if phase == "start" and len(ledger.tickets) > 1:
             del ledger.tickets[next(iter(ledger.tickets))]
 
+    # Trigger a collection at each of the first allocations in `sessions`.
     for allocations in range(4):
         gc.collect(0)
         kept.append([{"key": each} for each in range(100)])  # a recycled dict is allocated without a collection

@@ -26,8 +26,10 @@ def test_a_withdrawn_request_gets_no_outcome_and_is_not_repeated() -> None:
     outcomes: list[Outcome] = []
     forget = driver.keeper.request_session(10, outcomes.append)
     request = driver.take(Grant)
+
     forget()
     driver.answer(request, error=Unavailable("refused"))
+
     driver.clock.advance(60)
     assert driver.keeper.next_wake() is None
     assert not driver.poll()
@@ -39,10 +41,14 @@ def test_the_deadline_counts_from_when_the_request_was_sent() -> None:
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
     request = driver.take(Grant)
+
+    # The response to the grant takes 1 s.
     driver.clock.advance(1.0)
     driver.answer(request, LeaseGrant(request.lease, 10))
     session = driver.session(10)
     assert session.remaining() == pytest.approx(10 - safety_margin(10) - 1.0)
+
+    # The response to the renewal takes 0.75 s.
     driver.clock.advance(4.0)
     renewal = driver.take(Renew)
     driver.clock.advance(0.75)
@@ -54,8 +60,10 @@ def test_a_renewal_is_due_at_half_the_time_to_live() -> None:
     driver = ManualDriver()
     driver.session(10)
     assert driver.due_in() == pytest.approx(5.0)
+
     driver.clock.advance(4.99)
     assert not driver.poll()
+
     driver.clock.advance(0.02)
     driver.renew()
     assert not driver.poll()
@@ -66,6 +74,8 @@ def test_failed_renewals_are_repeated_until_the_lease_is_lost() -> None:
     driver = ManualDriver()
     session = driver.session(10)
     attempts = 0
+
+    # Fail every renewal.
     while session.state is not LeaseState.LOST:
         due = driver.due_in()
         assert due is not None
@@ -76,9 +86,10 @@ def test_failed_renewals_are_repeated_until_the_lease_is_lost() -> None:
                 attempts += 1
                 assert request.deadline > request.sent
                 driver.answer(request, error=Unavailable("down"))
+
     assert attempts > 5
     assert session.cause == "unreachable"
-    assert driver.clock.now() == pytest.approx(1000 + 10 - safety_margin(10))
+    assert driver.clock.now() == pytest.approx(1000 + 10 - safety_margin(10))  # the clock starts at 1000
     assert isinstance(session.loss().__cause__, Unavailable)
 
 
@@ -87,6 +98,8 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5.0)
+
+    # Three renewals are in flight, 1.25 s apart.
     attempts = []
     for _ in range(3):
         attempts.append(driver.take(Renew))
@@ -94,9 +107,11 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
         assert not driver.poll()
         driver.clock.advance(0.25)
     assert all(each.deadline >= session.proven_until for each in attempts)
+
     winner = attempts.pop(answered)
     driver.answer(winner, 10)
     assert session.proven_until == winner.sent + 10 - safety_margin(10)
+
     for each in attempts:
         driver.answer(each, error=Unavailable("too late to matter"))
     assert not driver.poll()
@@ -107,13 +122,17 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
+
     first = driver.take(Grant)
     driver.clock.advance(3)
     second = driver.take(Grant)
     assert driver.clock.now() < first.deadline
+
     for each in (first, second):
         driver.answer(each, LeaseGrant(each.lease, 10))
-    assert outcomes == [session := driver.session(10)]
+
+    session = driver.session(10)
+    assert outcomes == [session]
     assert session.lease == first.lease
     assert session.remaining() == 7 - safety_margin(10)
     assert driver.take(Revoke).lease == second.lease != first.lease
@@ -122,12 +141,15 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
 def test_unsure_begins_when_a_renewal_is_overdue() -> None:
     driver = ManualDriver()
     session = driver.session(9)
+
+    # The renewal is overdue after two thirds of the TTL.
     driver.clock.advance(5.99)
     assert session.state is LeaseState.HELD
     driver.clock.advance(0.02)
     assert session.state is LeaseState.UNSURE
     session.check()
     assert session.remaining() > 0
+
     driver.renew()
     assert session.state is LeaseState.HELD
 
@@ -137,13 +159,16 @@ def test_a_suspended_process_sees_the_loss_before_its_keeper_runs() -> None:
     session = driver.session(10)
     reported: list[str] = []
     session.on_lost(lambda: reported.append("lost"))
+
     driver.clock.advance(60)
+
     assert session.state is LeaseState.LOST
     assert session.remaining() == 0
     with pytest.raises(LeaseLost) as caught:
         session.check()
     assert caught.value.cause == "paused"
     assert caught.value.lease == session.lease
+
     assert not reported, "callbacks are called on the keeper's thread"
     driver.poll()
     assert reported == ["lost"]
@@ -155,8 +180,11 @@ def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
     session = driver.session(10)
     driver.clock.advance(5)
     renewal = driver.take(Renew)
+
+    # The response arrives after the lease's deadline.
     driver.clock.advance(5)
     assert session.state is LeaseState.LOST
+
     match late:
         case "acknowledged":
             driver.answer(renewal, 10)
@@ -164,6 +192,7 @@ def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
             driver.answer(renewal, 0)
         case _:
             driver.answer(renewal, error=Unavailable("down"))
+
     assert session.state is LeaseState.LOST
     assert session.remaining() == 0
     assert session.cause == "paused"
@@ -174,10 +203,12 @@ def test_answers_out_of_order_never_shorten_the_deadline() -> None:
     session = driver.session(10)
     driver.clock.advance(5)
     first = driver.take(Renew)
-    driver.clock.move_to(first.slow_at)
+    driver.clock.move_to(first.slow_at)  # when the keeper sends another one
     second = driver.take(Renew)
+
     driver.answer(second, 10)
     left = session.remaining()
+
     driver.answer(first, 10)
     assert session.remaining() == left
 
@@ -187,7 +218,8 @@ def test_a_renewal_without_time_to_live_means_that_the_lease_expired(ttl: int) -
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5)
-    driver.answer(driver.take(Renew), ttl)
+    driver.answer(driver.take(Renew), ttl)  # the server reports the remaining TTL
+
     assert session.state is LeaseState.LOST
     assert session.cause == "expired"
     assert session.phase is Phase.GONE
@@ -198,6 +230,7 @@ def test_lease_not_found_means_that_the_lease_expired() -> None:
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5)
+
     driver.answer(driver.take(Renew), error=LeaseNotFound("gone"))
     assert session.cause == "expired"
 
@@ -206,6 +239,7 @@ def test_other_errors_of_a_renewal_do_not_end_the_session() -> None:
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5)
+
     driver.answer(driver.take(Renew), error=AuthenticationFailed("token", code=16, text="token"))
     assert session.state is LeaseState.HELD
     assert (driver.due_in() or 0) <= 0.5
@@ -216,13 +250,16 @@ def test_a_lost_lease_is_revoked_until_that_is_acknowledged() -> None:
     session = driver.session(10)
     driver.keeper.lose(session, "history")
     assert session.cause == "history"
+
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     assert session.phase is Phase.LOST
     driver.clock.advance(1)
     driver.answer(driver.take(Revoke), error=OutcomeUnknown("lost"))
     driver.clock.advance(2)
+
     driver.answer(driver.take(Revoke), error=LeaseNotFound("gone"))
     assert session.phase is Phase.GONE
+
     driver.clock.advance(60)
     assert not driver.poll()
 
@@ -231,9 +268,11 @@ def test_a_grant_that_was_not_applied_is_repeated() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
+
     first = driver.take(Grant)
     driver.answer(first, error=Unavailable("down"))
     assert isinstance(driver.keeper.last_error(10), Unavailable)
+
     driver.clock.advance(1)
     second = driver.take(Grant)
     driver.answer(second, LeaseGrant(second.lease, 10))
@@ -245,15 +284,19 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
+
     first = driver.take(Grant)
     driver.answer(first, error=OutcomeUnknown("lost"))
+
     driver.clock.advance(1)
     second = driver.take(Grant)
     assert second.lease != first.lease
+
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     driver.answer(second, LeaseGrant(second.lease, 10))
     assert isinstance(outcomes[0], Session)
     assert outcomes[0].lease == second.lease
+
     driver.clock.advance(2)
     assert not driver.poll(), "a lease without keys is revoked only once"
 
@@ -263,6 +306,7 @@ def test_unanswered_grants_are_repeated_with_pauses() -> None:
     driver.keeper.request_session(10, lambda outcome: None)
     sent = 0
     end = driver.clock.now() + 20
+
     while driver.clock.now() < end:
         for request in driver.poll():
             sent += isinstance(request, Grant)
@@ -270,6 +314,7 @@ def test_unanswered_grants_are_repeated_with_pauses() -> None:
         due = driver.due_in()
         assert due is not None
         driver.clock.advance(max(0.0, due))
+
     assert 15 <= sent <= 40
 
 
@@ -277,10 +322,12 @@ def test_a_grant_that_was_answered_after_its_ttl_is_repeated() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
+
     first = driver.take(Grant)
     driver.clock.advance(60)
     driver.answer(first, LeaseGrant(first.lease, 10))
     assert not outcomes, "the lease may have expired since the request was sent"
+
     driver.answer(driver.take(Renew), 0)
     driver.clock.advance(1)
     second = driver.take(Grant)
@@ -292,10 +339,12 @@ def test_a_slow_grant_is_confirmed_by_a_renewal() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(2, outcomes.append)
+
     request = driver.take(Grant)
     driver.clock.advance(1.95)
     driver.answer(request, LeaseGrant(request.lease, 2))
     assert not outcomes
+
     driver.answer(driver.take(Renew), 2)
     assert isinstance(outcomes[0], Session)
     assert outcomes[0].lease == request.lease
@@ -306,8 +355,10 @@ def test_an_id_that_exists_is_replaced() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
+
     first = driver.take(Grant)
     driver.answer(first, error=RequestRefused("taken", text=LEASE_EXISTS.text))
+
     driver.clock.advance(1)
     second = driver.take(Grant)
     assert second.lease != first.lease
@@ -319,8 +370,10 @@ def test_the_time_between_attempts_is_limited_for_a_long_time_to_live() -> None:
     """Otherwise, with a TTL of an hour, it would take seven minutes to bypass a hung endpoint."""
     driver = ManualDriver()
     driver.keeper.request_session(3600, lambda outcome: None)
+
     grant = driver.take(Grant)
     assert grant.slow_at - grant.sent == INTERVAL_LIMIT
+
     driver.answer(grant, LeaseGrant(grant.lease, 3600))
     driver.clock.advance(1800)
     renewal = driver.take(Renew)
@@ -331,8 +384,10 @@ def test_the_server_may_grant_more() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(1, outcomes.append)
+
     request = driver.take(Grant)
     driver.answer(request, LeaseGrant(request.lease, 6))
+
     session = driver.session(1)
     assert session.ttl == 6
     assert session.remaining() == pytest.approx(6 - safety_margin(6))
@@ -349,8 +404,10 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
     reported: list[str] = []
     session.on_lost(fails)
     session.on_lost(lambda: reported.append("b"))
+
     driver.keeper.lose(session, "history")
     driver.poll()
+
     assert reported == ["b"]
     until(lambda: "a keeper callback failed" in caplog.text, "the failure is logged")
 
@@ -358,14 +415,18 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
 def test_only_a_few_unused_leases_are_kept() -> None:
     driver = ManualDriver()
     sessions = [driver.session(ttl) for ttl in range(100, 120)]
+
+    # The first four leases are in use, each in another way. The fifth was used recently.
     driver.keeper.ledger.new_ticket(sessions[0], b"name")
     driver.keeper.declare(b"k", b"", 101)
     sessions[2].on_lost(print)
     sessions[3].pinned = True
     driver.clock.advance(4)
     assert driver.keeper.live(104) is sessions[4]
+
     driver.clock.advance(6)
     driver.poll()
+
     kept = [each for each in sessions if each.state is LeaseState.HELD]
     assert kept[:5] == sessions[:5]
     assert len(kept) == 4 + IDLE_SESSIONS
@@ -375,12 +436,15 @@ def test_only_a_few_unused_leases_are_kept() -> None:
 def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:
     driver = ManualDriver()
     sessions = [driver.session(10), driver.session(20)]
+
     driver.keeper.close(driver.clock.now() + 1.0)
     assert {session.cause for session in sessions} == {"closed"}
+
     driver.answer(driver.take(Revoke))
     assert not driver.keeper.closed
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     assert not driver.keeper.closed
+
     driver.clock.advance(1.01)
     assert driver.keeper.closed
 
@@ -389,9 +453,11 @@ def test_closing_ends_requests_for_sessions() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
+
     driver.keeper.close(driver.clock.now() + 1.0)
     assert isinstance(outcomes[0], ClosedError)
     assert driver.keeper.closed
+
     with pytest.raises(ClosedError):
         driver.keeper.request_session(10, outcomes.append)
 

@@ -16,7 +16,7 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 class Client(DirectBackend):
-    """A client whose keeper is driven by the test instead of a thread."""
+    """A client whose background tasks never run. The test drives its keeper."""
 
     timeout: float | None = 5.0
 
@@ -25,6 +25,8 @@ class Client(DirectBackend):
 
 
 class Handle:
+    """A background task that never runs."""
+
     def __init__(self, program: Coroutine[Any, Any, None]) -> None:
         self.program = program
         self.stopped = False
@@ -35,13 +37,14 @@ class Handle:
 
 
 def client_of(sandbox: Sandbox) -> Client:
+    """Add a client to the sandbox."""
     made = Client(sandbox, len(sandbox.clients) + 1)
     sandbox.clients.append(made)
     return made
 
 
 class Moved(Client):
-    """Background tasks run in a thread and check for events when the test triggers them."""
+    """Background tasks run in a thread, which checks for events once for each `turn.release()`."""
 
     def __init__(self, sandbox: Sandbox, number: int) -> None:
         super().__init__(sandbox, number)
@@ -61,6 +64,8 @@ class Moved(Client):
 
 
 class Running:
+    """A background task that runs in a thread."""
+
     def __init__(self, client: Moved, program: Coroutine[Any, Any, None]) -> None:
         self._client = client
         self._thread = threading.Thread(target=self._run, args=(program,))
@@ -91,6 +96,7 @@ class Looped(Client):
         while True:
             self.keep()
             self.hub.arrive()
+
             got = attempt()
             if got is not None:
                 return got

@@ -37,8 +37,10 @@ def test_lookups_send_no_request() -> None:
     sandbox.server.put(b"app/b", b"2")
     sandbox.server.put(b"app/a", b"1")
     sandbox.server.put(b"apq", b"?")
+
     with KeyCache(client, "app/", prefix=True) as cache:
         client.requests.clear()
+
         assert cache["app/a"].value == b"1"
         assert list(cache) == [b"app/a", b"app/b"]
         assert len(cache) == 2
@@ -48,8 +50,10 @@ def test_lookups_send_no_request() -> None:
         assert cache.get("app/c") is None
         with pytest.raises(KeyError):
             cache["app/c"]
+
         assert cache.revision == 4
         assert not client.requests
+
     with pytest.raises(ClosedError):
         cache["app/a"]
 
@@ -59,8 +63,10 @@ def test_one_key() -> None:
     client = Client(sandbox, 1)
     sandbox.server.put(b"app", b"1")
     sandbox.server.put(b"app/x", b"1")
+
     with KeyCache(client, "app") as cache:
         assert list(cache) == [b"app"]
+
         sandbox.server.put(b"app", b"2")
         assert [change.after and change.after.value for change in catch_up(cache)] == [b"2"]
         assert cache["app"].value == b"2"
@@ -70,9 +76,11 @@ def test_changes_begin_with_the_existing_keys() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"app/a", b"1")
+
     with KeyCache(client, "app/", prefix=True) as cache:
         changes = cache.changes()
         assert next(changes) == CacheChange(b"app/a", None, cache["app/a"], 2)
+
         before = cache["app/a"]
         revision = delete(sandbox, b"app/a")
         catch_up(cache)
@@ -83,18 +91,24 @@ def test_waiting_for_own_writes() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     with KeyCache(client, "app/", prefix=True) as cache:
+        # The revision of an unrelated write takes one request to confirm.
         sandbox.server.put(b"elsewhere", b"1")
         client.requests.clear()
         assert cache.wait_for(2).revision == 2
         assert len(client.requests) == 1
         assert cache.wait_for(2).revision == 2
         assert len(client.requests) == 1, "expected no request for a revision that the cache has"
+
+        # A write in the range must arrive as an event.
         sandbox.server.put(b"app/a", b"1")
         with pytest.raises(WaitTimeout, match="to reach revision 3") as caught:
             cache.wait_for(3, timeout=0)
         assert caught.value.revision == 3
+
         sandbox.server.put(b"app/b", b"1")
         delete(sandbox, b"app/b")
+
+        # Receive the events of revisions 3 to 5.
         catch_up(cache)
         catch_up(cache)
         catch_up(cache)
@@ -107,6 +121,7 @@ def test_events_before_a_confirmed_revision_are_ignored() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     with KeyCache(client, "app/", prefix=True) as cache:
+        # The key comes and goes, and `wait_for` confirms the revision by a read before the events arrive.
         sandbox.server.put(b"app/a", b"1")
         revision = delete(sandbox, b"app/a")
         assert cache.wait_for(revision).revision == revision
@@ -121,8 +136,10 @@ def test_age() -> None:
     with KeyCache(client, "app/", prefix=True) as cache:
         assert cache.age == 0
         assert cache.stale is False
+
         sandbox.clock.move_to(sandbox.clock.now() + 21)
-        assert (cache.age, cache.stale) == (21, True), "the watch has not been confirmed"
+        assert cache.age == 21, "the watch has not been confirmed"
+        assert cache.stale is True, "the watch has not been confirmed"
 
 
 def test_invalid_arguments() -> None:
@@ -131,6 +148,7 @@ def test_invalid_arguments() -> None:
         KeyCache(client, "")
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):
         KeyCache(client, "app/", prefix=True).revision  # noqa: B018  # looking is what fails
+
     with KeyCache(client, "", prefix=True) as everything:
         client.sandbox.server.put(b"anything", b"")
         catch_up(everything)

@@ -54,6 +54,7 @@ def test_own_writes_are_visible() -> None:
         return seen.text, seen.mod_revision, txn.get("a"), repr(txn)
 
     assert Client(sandbox, 1).stm(work) == ("2", 0, None, "<Transaction reads=0 writes=2>")
+
     assert value(sandbox, b"a") is None
     assert value(sandbox, b"b") == b"2"
 
@@ -74,7 +75,9 @@ def test_everything_is_read_at_one_revision() -> None:
         seen.append((first.text, second.text))
 
     Client(sandbox, 1).stm(work)
+
     assert seen == [("1", "1")], "without writes, nothing needs to be compared"
+
     seen.clear()
     Client(sandbox, 2).stm(work, isolation="repeatable_reads")
     assert seen == [("1", "2")]
@@ -98,7 +101,10 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
+
     assert client.stm(disturbing(sandbox, 2)) == 211
+
+    # A failed commit returns the new values, so only the first run reads.
     kinds = [type(request).__name__ for request in client.requests]
     assert kinds == ["Get", "Txn", "Txn", "Txn"]
 
@@ -106,11 +112,13 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
 def test_conflicts_in_all_runs_raise() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
+
     with pytest.raises(TxnConflict) as caught:
         client.stm(disturbing(sandbox, 100), max_attempts=3)
     assert caught.value.attempts == 3
     assert caught.value.keys == (b"n",)
     assert caught.value.retryable is True
+
     began = sandbox.clock.now()
     with pytest.raises(TxnConflict):
         client.stm(disturbing(sandbox, 1000), max_attempts=1000, timeout=2)
@@ -121,6 +129,7 @@ def test_the_strictest_level_compares_writes_too() -> None:
     sandbox = Sandbox()
 
     def work(txn: Transaction) -> None:
+        """Read "a" and write "b". During the first run, another client writes "b"."""
         txn.get("a")
         if not ran:
             sandbox.server.put(b"b", b"theirs")
@@ -130,6 +139,7 @@ def test_the_strictest_level_compares_writes_too() -> None:
     ran: list[int] = []
     Client(sandbox, 1).stm(work)
     assert len(ran) == 2
+
     ran.clear()
     Client(sandbox, 2).stm(work, isolation="serializable")
     assert len(ran) == 1
@@ -147,8 +157,10 @@ def test_prefetch() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"a", b"1")
+
     client.stm(lambda txn: [txn.get(key) for key in ("a", "b", b"c")], prefetch=("a", b"b", "c", "a"))
     assert client.requests == [Txn(then=(Get(b"a"), Get(b"b"), Get(b"c")))]
+
     client.requests.clear()
     client.stm(lambda txn: txn.put("x", "1"))
     assert client.requests == [Txn(then=(Put(b"x", b"1"),))]
@@ -167,6 +179,7 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
     with pytest.raises(ZeroDivisionError):
         client.stm(fails)
     assert value(sandbox, b"a") is None
+
     with pytest.raises(UsageError, match="has already returned"):
         kept[0].put("a")
     with pytest.raises(UsageError, match="has already returned"):
@@ -177,9 +190,13 @@ def test_a_commit_with_a_lost_response_is_retried_if_the_result_can_be_verified(
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
+
+    # The commit never arrives, so the retry succeeds.
     lose_responses(client, False)
     assert client.stm(add) == 2
     assert value(sandbox, b"n") == b"2"
+
+    # The commit is applied, so the retry finds a changed key, and cannot tell who changed it.
     lose_responses(client, True)
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
@@ -191,7 +208,7 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
     sandbox.server.put(b"m", b"1")
-    lose_responses(client, False)
+    lose_responses(client, False)  # the first commit never arrives
     ran: list[int] = []
 
     def work(txn: Transaction) -> None:
@@ -202,6 +219,7 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
         ran.append(1)
 
     client.stm(work)
+
     assert len(ran) == 2
     assert value(sandbox, b"n") == b"2"
 
@@ -209,7 +227,7 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
 def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
-    lose_responses(client, False)
+    lose_responses(client, False)  # the first commit never arrives
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
     assert value(sandbox, b"n") is None
@@ -218,9 +236,11 @@ def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
 def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
+
     client.failures.append(Unavailable("down"))
     client.stm(lambda txn: txn.put("a", "1"))
     assert value(sandbox, b"a") == b"1"
+
     client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):
         client.stm(lambda txn: txn.put("a", "2"), timeout=2)
@@ -233,6 +253,7 @@ def test_after_a_compaction_it_runs_again() -> None:
     ran: list[int] = []
 
     def work(txn: Transaction) -> str:
+        """During the first run, compact the revision of the first read."""
         ran.append(1)
         txn.get("a")
         if len(ran) == 1:
@@ -257,6 +278,7 @@ def test_invalid_arguments() -> None:
     ):
         with pytest.raises(UsageError):
             client.stm(add, **wrong)
+
     with pytest.raises(UsageError):
         client.stm(lambda txn: txn.put(""))
     with pytest.raises(UsageError):
@@ -269,6 +291,7 @@ async def test_concurrent_first_reads_use_one_revision() -> None:
 
     class Interleaved(AsyncClient):
         async def range(self, request: Get, *, deadline: float | None) -> Any:
+            """Move the whole amount from "a" to "b" after the first read."""
             found = await super().range(request, deadline=deadline)
             if len(self.requests) == 1:
                 sandbox.server.txn(Txn(then=(Put(b"a", b"0"), Put(b"b", b"100"))))

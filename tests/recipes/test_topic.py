@@ -46,6 +46,7 @@ def texts(subscription: Any, count: int) -> list[str]:
 
 
 def stored(sandbox: Sandbox) -> int:
+    """Return the number of stored messages."""
     return len(sandbox.server.keys(KEYS.start))
 
 
@@ -60,6 +61,7 @@ def test_an_invalid_trimmed_revision_is_an_error() -> None:
 def test_publish_sends_one_request(client: Any) -> None:
     topic = Topic(client, "t")
     first = topic.publish("x")
+
     client.requests.clear()
     assert topic.publish(b"y") == first + 1
     assert len(client.requests) == 1
@@ -67,9 +69,11 @@ def test_publish_sends_one_request(client: Any) -> None:
 
 def test_trimming_sends_two_requests_now_and_then(sandbox: Sandbox, client: Any) -> None:
     topic = Topic(client, "t", keep=100)
+
     for number in range(400):
         topic.publish(str(number))
-        assert stored(sandbox) <= 112
+        assert stored(sandbox) <= 112  # trimming begins at an eighth above `keep`
+
     assert 400 < len(client.requests) <= 400 + 2 * 31
     assert stored(sandbox) >= 100
     assert texts(topic.subscribe(from_revision=0).open(), stored(sandbox))[-1] == "399"
@@ -79,9 +83,11 @@ def test_many_old_messages_are_trimmed_in_batches(sandbox: Sandbox, client: Any)
     everything = Topic(client, "t", keep=None)
     for number in range(250):
         everything.publish(str(number))
+
     few = Topic(client, "t", keep=10)
     few.publish("x")
-    assert stored(sandbox) == 151
+    assert stored(sandbox) == 151  # one batch of 100 is gone
+
     for _ in range(2):
         few.publish("x")
     assert stored(sandbox) == 10
@@ -91,16 +97,21 @@ def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
     now = [1000.0]
     publisher = Topic(client, "t", keep=None, keep_for=60)
     publisher._wall = lambda: now[0]
+
     for _ in range(5):
         publisher.publish(b"x")
         now[0] += 20
     assert stored(sandbox) == 4, "the first one is 80 s old"
+
     client.requests.clear()
     publisher.publish(b"x")
     assert len(client.requests) == 3
+
+    # All earlier messages become too old.
     now[0] += 1000
     publisher.publish(b"x")
     assert stored(sandbox) == 1
+
     client.requests.clear()
     publisher.publish(b"x")
     assert len(client.requests) == 1, "no message is old enough to be deleted"
@@ -109,9 +120,12 @@ def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
 def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_again(sandbox: Sandbox) -> None:
     client = sandbox.client()
     others = Topic(sandbox.client(), "t", keep=1)
+
+    # The write is applied, but its response is lost. Before the retry, others publish enough to trim it.
     lose_responses(client, True, then=lambda: [others.publish("y") for _ in range(5)])
     with pytest.raises(OutcomeUnknown, match="already been trimmed"):
         Topic(client, "t", keep=1).publish("x")
+
     assert all(item.value == b"y" for item in sandbox.server.range(Get(KEYS.start, KEYS.end)).items)
 
 
@@ -131,9 +145,12 @@ def test_a_new_object_publishes_once_on_a_trimmed_topic(sandbox: Sandbox, client
 def test_publish_sends_one_more_request_after_others_have_trimmed(sandbox: Sandbox, client: Any) -> None:
     topic = Topic(client, "t", keep=None)
     topic.publish("x")
+
     others = Topic(sandbox.client(), "t", keep=1)
     for _ in range(5):
         others.publish("y")
+
+    # Only the first publication after the trimming needs a second request.
     for expected in (2, 1):
         client.requests.clear()
         topic.publish("x")
@@ -148,6 +165,7 @@ def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplo
     plain = client._begin
 
     def begin(request: Any, deadline: float | None) -> None:
+        """Let every request that is not a publication time out."""
         plain(request, deadline)
         if not isinstance(request.then[0], Put):
             sandbox.clock.advance(60)
@@ -155,6 +173,7 @@ def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplo
 
     client._begin = begin
     topic.publish("x")
+
     assert "not trimmed in time" in caplog.text
     assert stored(sandbox) == 3
 
@@ -167,17 +186,21 @@ def test_subscribe_from_the_start_from_a_position_and_from_now(client: Any) -> N
     now = topic.subscribe()
     with pytest.raises(UsageError, match="not open"):
         now.receive()
+
     with now:
         first = topic.publish("a")
         topic.publish("b")
+
         everything = topic.subscribe(from_revision=0).open()
         assert texts(everything, 1) == ["a"]
         assert everything.position == first + 1
         assert texts(topic.subscribe(from_revision=everything.position).open(), 1) == ["b"]
+
         assert texts(now, 2) == ["a", "b"]
         with pytest.raises(WaitTimeout):
             now.receive(timeout=1)
         assert "position=" in repr(now)
+
     assert list(now) == [], "a closed subscription yields nothing"
     with pytest.raises(ClosedError):
         now.receive()
@@ -186,9 +209,11 @@ def test_subscribe_from_the_start_from_a_position_and_from_now(client: Any) -> N
 def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
     topic = Topic(client, "t")
     topic.publish("a")
+
     ahead = topic.subscribe(from_revision=1000).open()
     with pytest.raises(ClusterReset, match="current revision"):
         next(ahead)
+
     assert texts(ahead, 1) == ["a"], "continues with the retained messages"
 
 
@@ -198,14 +223,17 @@ def test_keys_of_other_programs_are_reported_once(
     sandbox.server.put(KEYS.start + b"x", b"?")
     topic = Topic(client, "t")
     topic.publish("a")
+
     for _ in range(2):
         assert texts(topic.subscribe(from_revision=0).open(), 1) == ["a"]
+
     with topic.subscribe() as now:
         sandbox.server.txn(Txn(then=(Delete(KEYS.start + b"x"),)))
         sandbox.server.put(KEYS.start + b"x", b"?")
         sandbox.server.put(KEYS.start + b"x", b"again")
         topic.publish("b")
         assert texts(now, 1) == ["b"]
+
     assert len(caplog.records) == 3
 
 
@@ -223,8 +251,10 @@ def test_close_ends_an_iteration_in_another_thread() -> None:
 
         thread = threading.Thread(target=read)
         thread.start()
+
         topic.publish("a")
         assert received.wait(10)
+
         subscription.close()
         thread.join(10)
         assert not thread.is_alive()
@@ -235,18 +265,23 @@ def test_receive_without_waiting(client: Any) -> None:
     topic = Topic(client, "t")
     with topic.subscribe() as subscription:
         before = client.now()
+
         for timeout in (0, timedelta(0)):
             with pytest.raises(WaitTimeout):
                 subscription.receive(timeout=timeout)
         assert client.now() == before
+
         topic.publish("a")
         assert subscription.receive(timeout=0).text == "a"
 
 
 def test_close_ends_an_iteration_that_reads_kept_messages(sandbox: Sandbox, client: DirectBackend) -> None:
     subscription = Topic(client, "t").subscribe(from_revision=1).open()
+
+    # The first read fails, and the subscription is closed during the pause before the retry.
     client.failures.append(Unavailable("the server restarts"))
     client.while_waiting.append(subscription.close)
+
     assert list(subscription) == []
     assert client.hub.watchers == {}
 

@@ -13,6 +13,7 @@ STEP = b"coord/cyclic-barriers/step/"
 
 
 def place_with_a_waiting_party() -> Sandbox:
+    """Return a store in which one of two parties is waiting at the barrier "step"."""
     sandbox = Sandbox()
     sandbox.server.put(STEP + b"1-1", b"waits in round 1 as 0")
     sandbox.server.put(STEP + b"round", b"round 1: 1 of 2")
@@ -26,11 +27,15 @@ def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
     other = Barrier(sandbox.client(), "step", 2)
     assert barrier.n_waiting == 1
     assert barrier.broken is False
+
+    # The waiting party dies.
     sandbox.server.txn(Txn(then=(Delete(STEP + b"1-1"),)))
     assert barrier.n_waiting == 0
     assert barrier.broken is True
     with pytest.raises(BarrierBroken) as caught:
         barrier.wait()
+
+    # Both parties reset the barrier with the same error. The other one does so while this one already waits.
     barrier.reset(caught.value)
     client.while_waiting += [lambda: other.reset(caught.value), other.wait]
     assert barrier.wait() == 0, "the second reset does not break the new round"
@@ -42,9 +47,12 @@ def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool
     sandbox = Sandbox()
     client = sandbox.client()
     other = Barrier(sandbox.client(), "step", 2)
+
+    # The other party calls the method while this one waits.
     client.while_waiting.append(getattr(other, method))
     with pytest.raises(BarrierBroken):
         Barrier(client, "step", 2).wait()
+
     assert other.broken is stays_broken
 
 
@@ -53,6 +61,7 @@ def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
     with pytest.raises(WaitTimeout):
         barrier.wait(0)
     assert not barrier.broken
+
     with pytest.raises(WaitTimeout) as caught:
         barrier.wait()
     assert isinstance(caught.value, BarrierBroken)
@@ -61,6 +70,8 @@ def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
 
 def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
     client = Sandbox().client()
+
+    # Once the party waits, every request fails.
     client.while_waiting.append(lambda: client.failures.extend([CallTimeout("cut off")] * 40))
     with pytest.raises(OutcomeUnknown):
         Barrier(client, "step", 2).wait(4)
@@ -80,6 +91,8 @@ def test_a_different_number_of_parties_is_rejected() -> None:
 
 def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:
     client = Sandbox().client()
+
+    # The barrier's keys are deleted while the party waits.
     client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(STEP, STEP + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
         Barrier(client, "step", 2).wait()

@@ -17,6 +17,8 @@ def test_entering_and_leaving_wait_for_the_group() -> None:
     client = sandbox.client()
     first = DoubleBarrier(client, "round", 2, timeout=3)
     last = DoubleBarrier(sandbox.client(), "round", 2)
+
+    # Alone, the first party cannot enter.
     with pytest.raises(WaitTimeout):
         first.enter()
     assert sandbox.server.keys(ROOT) == []
@@ -25,9 +27,12 @@ def test_entering_and_leaving_wait_for_the_group() -> None:
         with pytest.raises(UsageError, match="already been entered"):
             first.enter()
 
+    # The last party arrives while the first one waits.
     client.while_waiting += [enter_again, last.enter]
     first.enter()
     enter_again()
+
+    # Alone, it cannot leave either.
     with pytest.raises(WaitTimeout):
         first.leave()
     last.leave()
@@ -38,9 +43,11 @@ def test_entering_and_leaving_wait_for_the_group() -> None:
 
 def test_an_exception_leaves_without_waiting() -> None:
     sandbox = Sandbox()
-    sandbox.server.put(ROOT + b"1-1", b"waits for 2")
+    sandbox.server.put(ROOT + b"1-1", b"waits for 2")  # another party
+
     with pytest.raises(UsageError, match="2 parties, got 3"):
         DoubleBarrier(sandbox.client(), "round", 3).enter()
+
     with pytest.raises(ZeroDivisionError), DoubleBarrier(sandbox.client(), "round", 2):
         raise ZeroDivisionError
     assert sandbox.server.keys(ROOT) == [ROOT + b"1-1"]
@@ -49,7 +56,9 @@ def test_an_exception_leaves_without_waiting() -> None:
 def test_a_lost_key_or_lease_is_reported() -> None:
     client = Sandbox().client()
     with pytest.raises(LeaseLost), DoubleBarrier(client, "round", 1):
-        client.lose()
+        client.lose()  # the client's lease is lost
+
+    # The barrier's keys are deleted while the party waits.
     client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(ROOT, ROOT + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
         DoubleBarrier(client, "round", 2).enter()

@@ -20,8 +20,11 @@ def test_an_unreachable_server_is_not_reported_as_a_clear_event(timeout: float) 
 def test_a_delayed_request_does_not_undo_a_newer_one() -> None:
     client = Sandbox().client()
     event = Event(client, "ready")
+
     event.set()
     delayed = client.requests[-1]
     event.clear()
+
+    # A copy of the request of `set` arrives after `clear`.
     client.sandbox.server.txn(delayed)
     assert not event.is_set()

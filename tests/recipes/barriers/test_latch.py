@@ -15,9 +15,11 @@ def test_a_different_initial_count_is_rejected() -> None:
     sandbox = Sandbox()
     Latch(sandbox.client(), "ready", 3).count_down()
     other = Latch(sandbox.client(), "ready", 2)
+
     for method in (other.count_down, other.wait, other.count):
         with pytest.raises(UsageError, match="2 of 3"):
             method()
+
     assert sandbox.server.keys(b"coord/latches/") == [b"coord/latches/ready/count"]
 
 
@@ -26,10 +28,13 @@ def test_a_receipt_that_a_late_request_creates_again_proves_nothing() -> None:
     client = sandbox.client()
 
     def recreate_receipt() -> None:
+        """Delete the call's receipt, and let a late copy of its first request create it again."""
         sandbox.server.txn(Txn(then=tuple(map(Delete, sandbox.server.keys(b"coord/latches/ready/calls")))))
         sandbox.server.txn(client.requests[0])
 
+    # The second write, which counts down, is applied, but its response is lost.
     lose_responses(client, True, skip=1, then=recreate_receipt)
     with pytest.raises(OutcomeUnknown):
         Latch(client, "ready", 3).count_down(timeout=1)
+
     assert Latch(client, "ready", 3).count() == 2

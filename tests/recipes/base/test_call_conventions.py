@@ -9,15 +9,25 @@ def test_success_is_true(coord_client: coord.Client) -> None:
     pair = coord_client.double_barrier("alone", 1)
     latch.count_down()
     queue.put("hello")
+
     with coord_client.lock("stock") as held, queue.take() as job:
-        assert [held.check(), held.extend(), job.check(), job.extend(), coord_client.session().check()] == [True] * 5
-    assert [latch.wait(5), queue.join(5), pair.enter(5), pair.leave(5)] == [True] * 4
+        assert held.check() is True
+        assert held.extend() is True
+        assert job.check() is True
+        assert job.extend() is True
+        assert coord_client.session().check() is True
+
+    assert latch.wait(5) is True
+    assert queue.join(5) is True
+    assert pair.enter(5) is True
+    assert pair.leave(5) is True
     assert coord_client.rate_limit("api", 10).acquire(timeout=5) is True
     assert coord_client.election("cron").leader_only(lambda _leader: None).start().wait(timeout=5) is True
 
 
 def test_keywords_reach_the_decorated_function(coord_client: coord.Client) -> None:
     keywords = dict.fromkeys(("self", "function", "timeout", "name"), 1)
+
     for decorate in (
         coord_client.lock("a"),
         coord_client.once("b"),

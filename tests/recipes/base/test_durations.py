@@ -18,6 +18,7 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 def worked(client: Any) -> Queue:
+    """Return a queue with one job."""
     mail = Queue(client, "mail")
     mail.put("x")
     return mail
@@ -47,15 +48,17 @@ def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, 
     begin = DirectBackend._begin
 
     def begun(backend: DirectBackend, request: Any, deadline: float | None) -> None:
+        """Record the time that each request is given."""
         asked.append(None if deadline is None else deadline - backend.now())
         begin(backend, request, deadline)
 
     monkeypatch.setattr(DirectBackend, "_begin", begun)
     kept = call()  # an unreferenced guard triggers a warning
     del kept
+
     # Each attempt takes at most 5 seconds, even if the caller waits forever.
     assert asked
-    assert all(each == limit or (limit is None and each == 5) for each in asked)
+    assert all(seconds == limit or (limit is None and seconds == 5) for seconds in asked)
 
 
 def test_backends_know_it() -> None:

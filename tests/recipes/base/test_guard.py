@@ -29,8 +29,10 @@ def keys(sandbox: Sandbox, name: bytes = b"stock") -> list[bytes]:
 def test_leaving_the_block_after_a_loss_raises() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
+
     with pytest.raises(LockLost) as caught, Lock(client, "stock") as held:
         client.lose()
+
     assert caught.value.cause == "unreachable"
     assert caught.value.fence == held.fence
     assert isinstance(caught.value, LeaseLost)
@@ -51,7 +53,9 @@ def test_an_error_of_the_block_is_not_hidden_by_a_loss() -> None:
 def test_a_process_that_was_stopped_cannot_act() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
-    sandbox.clock.advance(60)
+
+    sandbox.clock.advance(60)  # longer than the lease, and the keeper has not run
+
     assert held.lost.is_set()
     assert held.remaining() == 0
     with pytest.raises(LockLost):
@@ -64,6 +68,7 @@ def test_what_was_released_is_owned_no_more_for_other_threads_either() -> None:
     held = Lock(Sandbox().client(), "stock").acquire()
     waiting = in_thread(lambda: held.ended.wait(60))
     until(lambda: held._waiters, "the other thread waits")
+
     held.release()
     assert waiting() is True
     assert not held.lost
@@ -77,6 +82,7 @@ def test_an_interrupt_while_its_end_is_reported_does_not_keep_it(monkeypatch: py
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Guard, "_notify_release", interrupted)
+
     with pytest.raises(KeyboardInterrupt):
         held.release()
     assert keys(sandbox) == []
@@ -94,6 +100,7 @@ def test_loss_is_an_event_and_a_callback() -> None:
     held = Lock(client, "stock", on_lost=on_lost).acquire()
     assert not held.lost
     assert not held.lost.wait(0)
+
     client.lose()
     assert held.lost.wait(5)
     assert reported.wait(5)
@@ -104,6 +111,7 @@ def test_a_loss_after_the_release_is_ignored() -> None:
     client = Sandbox().client()
     seen: list[Any] = []
     held = Lock(client, "stock", on_lost=seen.append).acquire()
+
     held.release()
     client.lose()
     assert seen == []
@@ -116,12 +124,15 @@ def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     held = Lock(client, "stock").acquire()
+
     sandbox.server.revoke(held.lease)
     assert held.state is LeaseState.HELD, "the guard has not learned of the revocation yet"
+
     with pytest.raises(LockLost) as caught:
         held.put("k", "v")
     assert caught.value.cause == "revoked"
     assert sandbox.server.range(Get(b"k")).count == 0
+
     assert held.state is LeaseState.LOST
     assert held.lost.is_set()
     with pytest.raises(LockLost):
@@ -132,12 +143,15 @@ def test_a_transaction_may_compare_more() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     held.put("k", "1")
+
     done = held.txn().when(value("k") == "1").put("k", "2").get("k").commit()
     assert done.succeeded
     assert done.range(1).items[0].value == b"2"
+
     other = held.txn().when(value("k") == "1").put("k", "3").otherwise(Get(b"k")).commit()
     assert not other.succeeded
     assert other.range(0).items[0].value == b"2"
+
     held.txn().delete("k").commit()
     assert sandbox.server.range(Get(b"k")).count == 0
 
@@ -146,10 +160,12 @@ def test_after_the_release_nothing_is_written() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     held.release()
+
     with pytest.raises(NotOwner):
         held.put("k", "v")
     with pytest.raises(NotOwner):
         held.check()
+
     assert held.cause == "withdrawn"
     assert held.remaining() == 0
 
@@ -157,11 +173,15 @@ def test_after_the_release_nothing_is_written() -> None:
 def test_validity_can_be_asked_for() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
+
     left = held.require(2)
     assert left == pytest.approx(held.remaining())
+
     with pytest.raises(LockLost) as caught:
         held.require(60)
     assert caught.value.cause == "insufficient"
+
+    # Without a renewal, 1.5 s are left of the 9.5 s that the lease guarantees.
     sandbox.clock.advance(8)
     with pytest.raises(LockLost) as caught:
         held.require(timedelta(seconds=2))
@@ -178,12 +198,15 @@ def test_repr() -> None:
     lock = Lock(sandbox.client(), "stock")
     held = lock.acquire()
     assert repr(held) == f"<Lock 'stock' HELD fence={held.fence} left=9.5s>"
+
     sandbox.clock.advance(7)
     assert repr(held) == f"<Lock 'stock' UNSURE fence={held.fence} left=2.5s>"
     sandbox.clock.advance(7)
     assert repr(held) == f"<Lock 'stock' LOST fence={held.fence} left=0.0s>"
+
     held.release()
     assert "LOST" in repr(held)
+
     with lock as held:
         pass
     assert "RELEASED" in repr(held)
@@ -225,6 +248,8 @@ def test_blocks_of_two_threads_leave_their_own() -> None:
     thread = threading.Thread(target=outlived)
     thread.start()
     assert entered.wait(5)
+
+    # The other thread loses the lock while it is still in its block.
     client.lose()
     with lock as held:
         leave.set()
@@ -232,6 +257,7 @@ def test_blocks_of_two_threads_leave_their_own() -> None:
         assert [type(error) for error in errors] == [LockLost]
         assert held.state is LeaseState.HELD
         assert keys(sandbox) == [held.key]
+
     assert keys(sandbox) == []
 
 
@@ -241,6 +267,7 @@ def test_a_guard_is_a_block_too() -> None:
     with held as same:
         assert same is held
     assert keys(sandbox) == []
+
     with pytest.raises(NotOwner), held:
         raise AssertionError("a block was entered without the lock")
 
@@ -248,6 +275,7 @@ def test_a_guard_is_a_block_too() -> None:
 def test_released_inside_of_the_block() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
+
     with Lock(client, "stock") as held:
         held.release()
         client.lose()
@@ -268,8 +296,9 @@ def test_a_session_remembers_no_guard_that_is_gone() -> None:
     lock = Lock(client, "stock")
     for _ in range(5):
         lock.acquire().release()
-        Lock(client, "stock").__enter__()
+        Lock(client, "stock").__enter__()  # an abandoned block
         gc.collect()
         client.sandbox.clock.advance(0.01)
-        client.keep()
+        client.keep()  # runs the client's background work, which releases it
+
     assert not client.sessions()[0]._listeners

@@ -66,6 +66,8 @@ def left_behind(sandbox: Sandbox) -> list[bytes]:
             client.keep()
             sandbox.clock.advance(2)
             client.keep()
+
+        # The leases of client number N start at N << 16.
         found = [item.key for item in sandbox.server.range(Get(b"\0", b"\0")).items if item.lease >> 16 == 1]
         if not found:
             break
@@ -148,17 +150,22 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
 @pytest.mark.drops_guards
 def test_a_signal_handler_raises(recipe: str) -> None:
     RECIPES[recipe](Client(Sandbox(), recipe))  # imports the recipe; an interrupted import can leave its lock held
+
+    # Interrupt at the first point, then at the second, and so on until the block completes.
     for number in itertools.count():
         sandbox = Sandbox()
         client = Client(sandbox, recipe)
         handler = Handler(number)
+
         with contextlib.suppress(Raised), handler, RECIPES[recipe](client):
             pass
         gc.enable()  # not in `Handler.__exit__`, which can also be interrupted
+
         client.stopped.clear()
         while client.programs:  # threads that were never stopped must still exit
             with contextlib.suppress(ClosedError):
                 run_blocking(client.programs.pop()(client))
+
         assert left_behind(sandbox) == [], f"interrupted at moment {number}"
         if handler.left >= 0:  # the interrupt never fired
             assert number > 20, "too few moments were tried"
@@ -221,10 +228,12 @@ async def enters(client: AsyncClient, recipe: str) -> None:
 @pytest.mark.drops_guards
 def test_a_task_is_cancelled(recipe: str) -> None:
     async def main(sandbox: Sandbox, prepared: object, steps: int) -> bool:
+        """Cancel the recipe's task after `steps` turns of the loop. Return whether it had already finished."""
         client = AsyncClient(sandbox, prepared)
         task = asyncio.create_task(enters(client, recipe) if recipe in RECIPES else awaits(client))
         for _ in range(steps):
             await asyncio.sleep(0)
+
         over = task.done()
         task.cancel()
         await asyncio.wait([task])

@@ -59,9 +59,11 @@ def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
     caplog.set_level(logging.WARNING, logger="coord.registry")
     mirror = InstanceMirror(Sandbox().client(), "s")
     stranger = KeyValue(b"coord/services/s/!", b"?")
+
     mirror.replace([stranger, stored(A, 2)], 2)
     mirror.apply([WatchEvent(EventKind.PUT, stranger)], 3)
     mirror.replace([stranger], 4)
+
     assert [record.getMessage() for record in caplog.records] == [
         "ignoring invalid key b'coord/services/s/!' among the registered instances"
     ]
@@ -71,6 +73,7 @@ def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
 
 
 def register(sandbox: Sandbox, *instances: Instance) -> None:
+    """Write instances directly to the store."""
     for each in instances:
         sandbox.server.txn(Txn(then=(Put(each.key, each._encode()),)))
 
@@ -80,11 +83,13 @@ def leave(sandbox: Sandbox, instance: Instance) -> None:
 
 
 def following(sandbox: Sandbox) -> tuple[DirectBackend, InstanceMirror]:
+    """Return a new client, and its mirror of the service "s"."""
     client = sandbox.client()
     return client, InstanceMirror(client, "s")
 
 
 def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[ChangeKind, str]]:
+    """Let the mirror read or receive events once, and return its changes."""
     return reported(run_blocking(follower.next(deadline)))
 
 
@@ -92,6 +97,8 @@ def test_an_empty_service_is_reported_once() -> None:
     sandbox = Sandbox()
     client, follower = following(sandbox)
     assert step(follower) == []
+
+    # An instance registers while the mirror waits.
     client.while_waiting.append(lambda: register(sandbox, A))
     assert step(follower) == [(JOINED, "a")]
 
@@ -123,10 +130,13 @@ def test_after_a_compaction_the_difference_is_reported() -> None:
     register(sandbox, A)
     _, follower = following(sandbox)
     step(follower)
+
+    # The events of these changes are compacted before the mirror receives them.
     register(sandbox, B)
     leave(sandbox, A)
     sandbox.server.compact()
     assert step(follower) == [(LEFT, "a"), (JOINED, "b")]
+
     register(sandbox, A)
     assert step(follower) == [(JOINED, "a")]
 
@@ -138,10 +148,13 @@ def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> N
     step(follower)
     leave(sandbox, A)
     assert step(follower) == [(LEFT, "a")]
+
+    # The watch fails, because the cluster was replaced.
     (watcher,) = client.hub.watchers.values()
     watcher.inbox.fail(ClusterReset("another cluster answers"))
     client.hub.watchers.clear()
     register(sandbox, B)
+
     assert not follower.snapshot
     assert step(follower) == [(JOINED, "b")]
     assert "reading the registered instances again" in caplog.text
@@ -151,8 +164,10 @@ def test_an_unreachable_server_is_retried() -> None:
     sandbox = Sandbox()
     register(sandbox, A)
     client, follower = following(sandbox)
+
     client.failures += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
     before = client.now()
+
     assert step(follower) == [(JOINED, "a")]
     assert client.now() > before
 
@@ -166,6 +181,7 @@ def test_only_instances_with_all_tags_are_shown() -> None:
     one = {"v": "3"}
     first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
     other = new_instance("s", "a", id="b", metadata=one)
+
     assert reported(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]
     assert reported(mirror.apply([put(second, 4)], 4)) == [(JOINED, "b")]
     assert reported(mirror.apply([put(other, 5)], 5)) == [(LEFT, "b")]
@@ -175,5 +191,6 @@ def test_an_instance_whose_tags_changed_has_not_vanished() -> None:
     panic_mode = PanicMode(0.5, minimum=1)
     mirror = InstanceMirror(Sandbox().client(), "s", panic_mode, tags={"v": "3"})
     mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), 2)], 2)
+
     assert reported(mirror.apply([put(A, 3)], 3)) == [(LEFT, "a")]
     assert not mirror.retained

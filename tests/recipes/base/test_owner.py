@@ -19,6 +19,7 @@ class Client:
 def test_what_is_stored_is_read_again() -> None:
     client = Client()
     owner = parse_owner(describe_caller(client))
+
     assert owner.host == socket.gethostname()
     assert owner.pid == os.getpid()
     assert owner.task == threading.current_thread().name

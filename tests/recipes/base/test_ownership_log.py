@@ -21,12 +21,14 @@ from tests.support.waiting import PATIENCE, until
 
 
 def nested(client: Any, limit: float | None) -> coord.Guard:
+    """Acquire a reentrant lock twice, and return the inner guard."""
     lock = RLock(client, "x", max_hold=limit)
     lock.acquire()
     return lock.acquire()
 
 
 def job(client: Any, limit: float | None) -> coord.Job:
+    """Enqueue a job and take it."""
     queue = coord.Queue(client, "x", visibility_timeout=limit)
     queue.put("item")
     return queue.take().__enter__()
@@ -62,23 +64,27 @@ def client() -> DirectBackend:
 
 
 def logged(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> list[str]:
+    """Return the messages of this level about names that begin with "x"."""
     log_queue.flush(PATIENCE)
     return [each.getMessage() for each in caplog.records if each.levelno == level and "'x" in each.getMessage()]
 
 
 def fields(caplog: pytest.LogCaptureFixture) -> list[dict[str, object]]:
+    """Return the structured fields of the records about names that begin with "x"."""
     log_queue.flush(PATIENCE)
     records = [vars(each) for each in caplog.records if "'x" in each.getMessage()]
     return [{name.removeprefix("coord_"): each[name] for name in each if name.startswith("coord_")} for each in records]
 
 
 def run_for(client: DirectBackend, seconds: int) -> None:
+    """Advance the clock by single seconds, running the client's background work."""
     for _ in range(seconds):
         client.sandbox.clock.advance(1)
         client.keep()
 
 
 def inject(client: DirectBackend, fault: str) -> None:
+    """Cause one of the faults in CAUSES. For "max_hold", it is enough that time passes."""
     if fault == "outage":
         client.reachable = False
         run_for(client, 60)
@@ -96,18 +102,26 @@ def inject(client: DirectBackend, fault: str) -> None:
 )
 def test_a_loss_is_logged_once(client: DirectBackend, caplog: pytest.LogCaptureFixture, kind: str, fault: str) -> None:
     owner = KINDS[kind](client, 3 if fault == "max_hold" else None)
+
     inject(client, fault)
     run_for(client, 60)
+
     (warning,) = logged(caplog)
     assert f" was lost: {CAUSES[fault]} (" in warning
     assert fields(caplog)[-1].items() >= {"event": "lost", "cause": CAUSES[fault]}.items()
-    owner.close() if kind == "registration" else owner.release()
+
+    # Letting go of what was lost logs nothing more.
+    if kind == "registration":
+        owner.close()
+    else:
+        owner.release()
     assert logged(caplog) == [warning]
 
 
 def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
     held = coord.Lock(client, "x").acquire()
     inject(client, "deletion")
+
     assert not held.release()
     assert logged(caplog) == ["lock 'x' was lost: revoked (its key was deleted)"]
     assert fields(caplog) == [{"event": "lost", "kind": "lock", "name": "x", "fence": held.fence, "cause": "revoked"}]
@@ -116,11 +130,14 @@ def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: p
 def test_the_records_of_a_job_have_fields_but_no_payload(client: Any, caplog: pytest.LogCaptureFixture) -> None:
     queue = coord.Queue(client, "x", max_attempts=2, backoff=0)
     job_id = queue.put("secret")
+
     for _ in range(2):
         with suppress(KeyError), queue.take() as taken:
             raise KeyError(taken.item)
+
     common = {"queue": "x", "job": job_id, "error": "KeyError"}
     assert fields(caplog) == [{"event": "failed", "attempt": 1, **common}, {"event": "dead", "attempt": 2, **common}]
+
     lost = job(client, None)
     inject(client, "outage")
     lost.release()
@@ -129,10 +146,12 @@ def test_the_records_of_a_job_have_fields_but_no_payload(client: Any, caplog: py
 
 def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "coord")
+
     with coord.Registration(client, "x", "127.0.0.1:1"):
         for fault in ("outage", "deletion"):
             inject(client, fault)
             run_for(client, 20)
+
     assert len(logged(caplog)) == 2
     assert logged(caplog, logging.INFO) == ["the registration of 'x' has been restored"] * 2
     assert fields(caplog)[-1] == {"event": "restored", "kind": "registration", "name": "x"}
@@ -158,14 +177,17 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
         queue.consume(handle).start()
         client.every("365d", name="x-cleanup", ttl=3).start(lambda: None)
         until(lambda: running.is_set() and part.owned and logged(caplog, logging.INFO), "all have started")
+
         if fault == "revocation":
             client.lease.revoke(client.session(3).lease)
         elif fault == "deletion":
             leased = [item.key for item in client.range("", prefix=True).items if item.lease]
             client.txn().then(*map(Delete, leased)).commit()
+
         with server.partition() if fault == "outage" else nullcontext():
             until(lambda: sum(" was lost: " in each for each in logged(caplog)) >= 4, "the losses are logged")
         queue.join(PATIENCE)
+
     assert sorted(each.partition(" was lost: ")[0] for each in logged(caplog) if " was lost: " in each) == [
         f"job {job_id!r} in queue 'x-mail'",
         "lock 'x-cleanup'",
@@ -176,10 +198,12 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
 
 def test_without_a_loss_only_an_election_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "coord")
+
     with coord.connect("memory://") as client:
         client.lock("x").acquire().release()
         client.register("x", "127.0.0.1:1").open()
         leader = client.election("x").campaign()
+
     assert logged(caplog) == []
     assert logged(caplog, logging.INFO) == [f"this process is now the leader of 'x', in term {leader.term}"]
 
@@ -191,14 +215,18 @@ def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     keeper = threading.current_thread()
 
     def block(_: logging.LogRecord) -> bool:
+        """Block the thread that writes the log, and drop records that the keeper would write itself."""
         return threading.current_thread() is not keeper and unblocked.wait(PATIENCE)
 
     monkeypatch.setattr(caplog.handler, "filters", [block])
     monkeypatch.setattr("coord._core.log_queue.BURST_SECONDS", 3600)
+
     guards = [coord.Lock(client, f"x{number}").acquire() for number in range(1000)]
     guards.append(coord.Election(client, "x").campaign())
+
     inject(client, "outage")
     assert all(each.lost for each in guards)
+
     unblocked.set()
     *locks, leadership, summary = logged(caplog)
     assert len(locks) == BURST_LIMIT
@@ -216,6 +244,8 @@ def test_a_leader_that_is_interrupted_while_logging_resigns(client: Any, monkeyp
     election = coord.Election(client, "x")
     with suppress(KeyboardInterrupt), election.lead():
         pass
+
+    # The interrupt left the guard unreferenced. The client's background work deletes its key.
     gc.collect()
     client.keep()
     assert election.candidates() == []
@@ -228,7 +258,9 @@ def test_without_a_log_thread_the_keeper_does_not_wait_for_the_end_of_a_burst(
         raise RuntimeError("can't start new thread")
 
     guards = [coord.Lock(client, f"x{number}").acquire() for number in range(BURST_LIMIT + 1)]
+
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         inject(client, "outage")
+
     assert sum(each.startswith("lock ") for each in logged(caplog)) == len(guards)

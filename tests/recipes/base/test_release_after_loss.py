@@ -35,8 +35,10 @@ def delete(sandbox: Sandbox, held: GuardBase) -> None:
 @pytest.mark.parametrize("take_away", [revoke, delete])
 def test_leaving_the_block_raises(take_away: Any) -> None:
     sandbox = Sandbox()
+
     with pytest.raises(LockLost) as caught, Lock(sandbox.client(), "stock") as held:
         take_away(sandbox, held)
+
     assert caught.value.cause == held.cause == "revoked"
     assert caught.value.fence == held.fence
 
@@ -53,9 +55,11 @@ def test_it_costs_no_request_and_the_key_is_used_again() -> None:
     client = Sandbox().client()
     lock = Lock(client, "stock")
     first = lock.acquire()
+
     client.requests.clear()
     assert first.release() is True
     assert len(client.requests) == 1
+
     assert lock.acquire().key == first.key
 
 
@@ -74,9 +78,11 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
 
     with lock as held:
         monkeypatch.setattr(client, "_delete", delete)
+
     monkeypatch.undo()
     sandbox.clock.advance(CLEANUP_SECONDS)
     client.keep()
+
     assert keys(sandbox) == []
     assert held.cause == "withdrawn"
     assert lock.acquire().key != held.key, "the first deletion may still come"
@@ -88,8 +94,10 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
 def test_leadership() -> None:
     sandbox = Sandbox()
     election = Election(programs(sandbox.client()), "stock")
+
     with pytest.raises(LeadershipLost), election.lead("a") as leader:
         delete(sandbox, leader)
+
     delete(sandbox, election.campaign("a"))
     assert election.resign() is False
 
@@ -113,6 +121,7 @@ def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
 def test_one_of_several_names() -> None:
     sandbox = Sandbox()
     locks = Locks(sandbox.client(), "stock", "till")
+
     with pytest.raises(LockLost), locks as held:
         sandbox.server.txn(Txn(then=(Delete(held.keys["stock"]),)))
     assert not sandbox.server.keys(b"till/")
@@ -122,8 +131,10 @@ def test_of_a_re_entrant_lock_who_leaves_last_is_reported() -> None:
     sandbox = Sandbox()
     lock = RLock(sandbox.client(), "stock")
     outer = lock.acquire()
+
     with lock as inner:
         delete(sandbox, inner)
+
     assert outer.release() is False
 
 
@@ -133,6 +144,7 @@ def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.M
     plain = GuardBase._leave
 
     async def leave(guard: GuardBase, error: BaseException | None) -> None:
+        """Let another thread release the guard just as the block begins to exit."""
         other = threading.Thread(target=held.release)
         other.start()
         other.join()
@@ -141,6 +153,7 @@ def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.M
     monkeypatch.setattr(GuardBase, "_leave", leave)
     with held:
         pass
+
     assert held.cause == "withdrawn"
 
 

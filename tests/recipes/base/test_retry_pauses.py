@@ -15,6 +15,7 @@ from tests.support.direct_backend import Sandbox
 
 
 def pauses(sandbox: Sandbox, retrier: Retrier, errors: list[CoordError], after: float = ATTEMPT_SECONDS) -> list[float]:
+    """Let a request fail with each error `after` seconds, and return the pauses between its attempts."""
     starts: list[float] = []
 
     async def request(deadline: float) -> None:
@@ -28,8 +29,13 @@ def pauses(sandbox: Sandbox, retrier: Retrier, errors: list[CoordError], after: 
 
 
 def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
-    retrier = Retrier((sandbox := Sandbox()).client(), None)
-    first, *later = zip(*(pauses(sandbox, retrier, [CallTimeout("slow")] * 5) for _ in range(30)), strict=True)
+    sandbox = Sandbox()
+    retrier = Retrier(sandbox.client(), None)
+
+    # 30 samples of each of the five pauses.
+    samples = [pauses(sandbox, retrier, [CallTimeout("slow")] * 5) for _ in range(30)]
+    first, *later = zip(*samples, strict=True)
+
     assert set(first) == {0.1}
     for seen, longest in zip(later, (2, 4, 8, 8), strict=True):
         assert min(seen) < longest / 2 < max(seen) <= longest
@@ -37,13 +43,15 @@ def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
 
 @pytest.mark.parametrize(("error", "after"), [(Unavailable("down"), ATTEMPT_SECONDS), (OutcomeUnknown("election"), 1)])
 def test_other_failures_are_retried_promptly(error: CoordError, after: float) -> None:
-    retrier = Retrier((sandbox := Sandbox()).client(), None)
+    sandbox = Sandbox()
+    retrier = Retrier(sandbox.client(), None)
     assert pauses(sandbox, retrier, [error] * 4, after) == [0.1] * 4
 
 
 def test_a_pause_leaves_time_for_the_last_attempt() -> None:
     sandbox = Sandbox()
     for _ in range(10):
+        # The deadline is half a second after the second attempt has timed out.
         retrier = Retrier(sandbox.client(), sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5)
         assert pauses(sandbox, retrier, [CallTimeout("slow")] * 2)[1] <= 0.2
 
@@ -55,6 +63,7 @@ def test_a_contender_for_a_lock_does_not_back_off() -> None:
     start = client.now()
 
     def time_out(request: object, deadline: float) -> None:
+        """Let each failing request take all the time that it has."""
         if client.failures:
             sandbox.clock.move_to(deadline)
         begin(request, None)

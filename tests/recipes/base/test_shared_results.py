@@ -37,4 +37,5 @@ def test_shared_results_are_read_only(coord_client: Any) -> None:
             with pytest.raises(TypeError, match="read-only"):
                 container.clear()
             copy.deepcopy(container).clear()
+
         assert config.current.model_dump() == Settings().model_dump()

@@ -22,6 +22,8 @@ LATENCY = 0.03
 
 
 class DistantClient(DirectBackend):
+    """A client whose requests each take longer than the timeout of the tests."""
+
     def _begin(self, request: Any, deadline: float | None) -> None:
         self.sandbox.clock.advance(LATENCY)
         super()._begin(request, deadline)

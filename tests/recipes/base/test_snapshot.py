@@ -21,6 +21,7 @@ NAMES = "abcd"
 
 
 def adds_up(reported: dict[bytes, str], changes: list[InstanceChange]) -> None:
+    """Apply changes to a dict of addresses, and check that only unknown keys join."""
     for change in changes:
         if change.kind is ChangeKind.LEFT:
             del reported[change.instance.key]
@@ -41,10 +42,12 @@ revisions = st.lists(
 
 @given(revisions)
 def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bool]]) -> None:
+    """Each step applies events or a full read, and may take a snapshot. `model` is the expected state."""
     mirror = InstanceMirror(Sandbox().client(), "s")
     model: dict[bytes, str] = {}
     reported: dict[bytes, str] = {}
     snapshots: list[tuple[RangeSnapshot[Any], dict[bytes, str]]] = []
+
     for number, (verb, news, looks_now) in enumerate(steps):
         revision = number + 1
         if verb == "apply":
@@ -58,9 +61,12 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
             items = [item(name, says, revision) for name, says in news.items() if says is not None]
             adds_up(reported, mirror.replace(items, revision))
             model = {item(name, 0, 0).key: f"{name}:{says}" for name, says in news.items() if says is not None}
+
         assert reported == model
         if looks_now:
             snapshots.append((mirror.snapshot, dict(model)))
+
+    # Every snapshot still has its state, and its difference to any later one leads to that one's state.
     for at, (before, was) in enumerate(snapshots):
         for after, expected in snapshots[at:]:
             replayed = dict(was)
@@ -72,6 +78,8 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
 def test_events_and_differences_touch_only_what_changed() -> None:
     mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item(f"i{number}", 0, 1) for number in range(1000)], 1)
+
+    # Copying a snapshot would raise.
     with patch.object(RangeSnapshot, "_copy", side_effect=AssertionError):
         for revision in range(2, 100):
             before = mirror.snapshot
@@ -83,9 +91,11 @@ def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
     mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item("a", 0, 1)], 1)
     snapshot = mirror.snapshot
+
     for revision in range(2, 200):
         mirror.apply([event("a", revision, revision), event(f"n{revision}", 0, revision)], revision)
         mirror.apply([event(f"n{revision}", None, revision)], revision)
+
     assert list(snapshot._old) == [item("a", 0, 1).key], "short-lived keys leave nothing behind"
 
 
@@ -94,6 +104,7 @@ def test_unused_snapshots_are_freed() -> None:
     for revision in range(1, 20):
         mirror.apply([event("a", revision, revision)], revision)
         _ = mirror.snapshot
+
     gc.collect()
     assert len(mirror._snapshots) == 1
 
@@ -113,6 +124,7 @@ def test_a_reader_waits_until_a_revision_is_applied() -> None:
     plain = RangeSnapshot._remember
 
     def remember(self: Any, *arguments: Any) -> None:
+        """Start the reader in the middle of the update."""
         other.start()
         other.join(0.1)  # without waiting it would have finished by now
         plain(self, *arguments)
@@ -120,4 +132,5 @@ def test_a_reader_waits_until_a_revision_is_applied() -> None:
     with patch.object(RangeSnapshot, "_remember", remember):
         mirror.apply([event("a", 1, 2)], 2)
     other.join()
+
     assert found == [["a:0"]]

@@ -118,11 +118,13 @@ def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: T
     stock = RLock(Sandbox().client(), "stock", owner="order-42")
     stock.acquire()
     stock.acquire()
+
+    # Both threads release once. In the last round the other thread never runs.
     for interrupt in at_each_switch(other, (taking,), stock.release, stock.release):
         if not interrupt.happened:
             stock.release()
         assert not stock.contenders()
-        stock.acquire()
+        stock.acquire()  # for the next round
         stock.acquire()
 
 
@@ -172,6 +174,7 @@ def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.Mo
     refused: list[BaseException | None] = []
 
     async def begin(view: Any, *arguments: Any) -> None:
+        """Let the other thread try to open the view while this one is opening it."""
         monkeypatch.undo()
         refused.append(other.submit(view.__enter__).exception())
         await plain(view, *arguments)

@@ -39,8 +39,10 @@ def test_closing_is_no_failure() -> None:
     """Regression: closing ended the watch just before stopping the task, whose handle then logged an error."""
     follower: Any = Follower()
     following = FollowTask(follower)
-    follower.then = following.close
+    follower.then = following.close  # during the next step
     backend: Any = None
+
+    # The watch's ClosedError does not escape.
     run_blocking(following.run(backend))
     with pytest.raises(ClosedError):
         following.check()
@@ -53,6 +55,7 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
     calls = 0
 
     async def answered(_deadline: float | None) -> list[None]:
+        """Close the task during the first step. The second step is the follower's chance to clean up."""
         nonlocal calls
         calls += 1
         if calls > 1:
@@ -63,6 +66,7 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
     follower.next = answered
     backend: Any = None
     run_blocking(following.run(backend))
+
     assert calls == 2
 
 

@@ -154,6 +154,7 @@ def at(client: ScriptedBackend, moment: Moment, action: Callable[[], object]) ->
 
 
 def finish_without_delay(client: ScriptedBackend, call: Callable[[], object]) -> None:
+    """Make the call, and check that no simulated time passed and that every scheduled action ran."""
     started = client.now()
     try:
         call()
@@ -259,6 +260,7 @@ def test_old_events_from_a_lagging_member_are_ignored(
 
         assert not client.while_waiting, "the call returned before its release"
         watchers.append(len(client.script.started))
+
     assert watchers[0] == watchers[1]
 
 
@@ -268,6 +270,7 @@ def test_old_events_from_a_lagging_member_are_ignored(
 @each_call
 def test_only_a_store_that_has_moved_costs_a_request(monkeypatch: pytest.MonkeyPatch, prepare: Prepare) -> None:
     def count_requests(*, moves: bool, lag: int = 0) -> int:
+        """Count the requests of a blocked call. If `moves`, an unrelated write precedes the watch's confirmation."""
         sandbox = place_with_wall_clock(monkeypatch)
         client = ScriptedBackend(sandbox)
         blocked = prepare(client, sandbox.client())
@@ -290,6 +293,7 @@ def test_the_read_of_a_lock_returns_its_position(client: ScriptedBackend, other:
 
     with Lock(client, "lock"):
         _join, read = client.requests
+
     assert not read.then, "the queue is read although nothing has changed"
 
 
@@ -301,6 +305,7 @@ class Cancelled(BaseException):
 
 
 def assert_nothing_is_left(client: ScriptedBackend) -> None:
+    """Check that the client has no key and no watcher."""
     server = client.sandbox.server
     leases = {session.lease for session in client.sessions()}
     assert not [item.key for item in server.range(Get(b"\0", b"\0")).items if item.lease in leases]

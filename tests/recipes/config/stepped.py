@@ -59,6 +59,7 @@ class Stepped(Config[Any]):
 
 
 def config(client: Client, model: Any = Settings, on_change: Any = None, **options: Any) -> Config[Any]:
+    """Return an unopened configuration at "/app"."""
     return Stepped(client, "/app", model, on_change=on_change, report=False, **options)
 
 
@@ -81,4 +82,5 @@ def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[ConfigChange[An
 
 
 def stored(server: Server) -> dict[str, bytes]:
+    """Return the keys and values that are stored under "/app/"."""
     return {item.name: item.value for item in server.server.range(Get(b"/app/", b"/app0")).items}

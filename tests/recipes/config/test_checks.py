@@ -121,11 +121,19 @@ def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
 @settings(max_examples=300, deadline=None)
 @given(model=st.sampled_from(MODELS), text=TEXTS, data=st.data())
 def test_what_is_refused_would_be_rejected(model: Any, text: str, data: st.DataObject) -> None:
-    assert verdicts(model, data.draw(st.sampled_from(process(model)[2])), text) != (False, True)
+    _, _, paths = process(model)
+    path = data.draw(st.sampled_from(paths))
+
+    check_accepts, process_accepts = verdicts(model, path, text)
+
+    assert check_accepts or not process_accepts
 
 
 def test_input_that_a_model_converts_is_not_refused() -> None:
-    cases = [(path, text) for path in process(Converting)[2] for text in WORDS]
+    _, _, paths = process(Converting)
+    cases = [(path, text) for path in paths for text in WORDS]
+
+    # (False, True) means that the check refuses a value that the process accepts.
     assert [case for case in cases if verdicts(Converting, *case) == (False, True)] == []
 
 
@@ -139,7 +147,8 @@ def test_input_that_a_model_converts_is_not_refused() -> None:
 )
 def test_without_custom_code_the_check_agrees_with_the_process(model: Any, paths: list[str]) -> None:
     words = [text for text in WORDS if text not in ("nan", "1e999")]  # a Decimal may allow them
-    assert [(path, text) for path in paths for text in words if len(set(verdicts(model, path, text))) > 1] == []
+    disagreements = [(path, text) for path in paths for text in words if len(set(verdicts(model, path, text))) > 1]
+    assert disagreements == []
 
 
 def test_a_schema_has_descriptions_and_marks_secrets_but_has_no_values() -> None:
@@ -152,6 +161,7 @@ def test_a_schema_has_descriptions_and_marks_secrets_but_has_no_values() -> None
     schema = json_schema_of(Secrets, schema_of(Secrets))
     assert schema["properties"]["password"] == {"description": "For the database", "writeOnly": True, "x-text": True}
     assert schema["properties"]["keys"]["additionalProperties"]["writeOnly"]
+
     untyped = json_schema_of(dict, schema_with_defaults(dict, {"url": "hunter2", "keys": {"hunter2": "ann"}}))
     assert "hunter2" not in json.dumps([schema, untyped])
 
@@ -177,6 +187,8 @@ def test_unsupported_and_malformed_schemas_refuse_nothing(schema: Any) -> None:
 def test_unknown_fields_are_warned_about() -> None:
     published = [(json_schema_of(Typed, schema_of(Typed)), ["web"])]
     assert check_texts({"text": "", "txet": ""}, published) == ["no running process has a field txet"]
+
+    # There is no warning if a process accepts any field, or if none is running.
     assert check_texts({"txet": ""}, [*published, (json_schema_of(dict, schema_of(dict)), ["script"])]) == []
     assert check_texts({"txet": ""}, []) == []
 
@@ -187,6 +199,7 @@ def test_unknown_fields_are_warned_about() -> None:
 def test_a_rejection_names_the_field_and_quotes_no_value(texts: dict[str, str]) -> None:
     with pytest.raises(ConfigInvalid) as rejection:
         built(Everything, **texts)
+
     text = describe_rejection(rejection.value, schema_of(Everything))
     assert text.startswith(next(iter(texts)).replace("__", "/"))
     assert "hunter2" not in text
@@ -202,4 +215,5 @@ def test_a_rejection_omits_the_message_of_a_custom_error() -> None:
 
     with pytest.raises(ConfigInvalid) as rejection:
         built(Login, password="hunter2")
+
     assert describe_rejection(rejection.value, schema_of(Login)) == "password: invalid value (weak)"

@@ -34,6 +34,7 @@ def client(server: Server) -> Client:
 
 def test_opening_takes_one_request(server: Server, client: Client) -> None:
     server.server.put(b"/app/level", b"5")
+
     with config(client) as opened:
         assert opened.current == Settings(level=5)
         assert opened.revision == 2
@@ -41,10 +42,12 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
         assert opened.stale is False
         assert [opened.origin("level"), opened.origin("name")] == ["etcd", "model"]
         assert len(client.requests) == 1
+
         server.server.put(b"/app/name", b"x")
         server.server.put(b"/apples", b"not ours")
         assert catch_up(opened) == [ConfigChange(Settings(5), Settings(5, "x"), ("name",), 3)]
         assert opened.current == Settings(5, "x")
+
     assert "closed" in repr(opened)
 
 
@@ -53,9 +56,11 @@ def test_an_update_without_changes_returns_immediately(server: Server, client: C
     with config(client) as opened:
         opened.update({"level": 5})
         catch_up(opened)
+
         server.server.put(b"/others", b"x")
         same = opened.update({"level": 5})
         assert same.fields == ()
+
         assert same.revision <= opened.revision
 
 
@@ -65,6 +70,8 @@ def test_an_invalid_state_is_reported_and_not_shown(
     with config(client) as opened:
         opened.update({"level": 5})
         catch_up(opened)
+
+        # Levels of 100 and above are invalid.
         server.server.put(b"/app/level", b"100")
         (reported,) = catch_up(opened)
         assert reported.old == Settings(5)
@@ -75,9 +82,12 @@ def test_an_invalid_state_is_reported_and_not_shown(
         assert reported.error is not None
         assert reported.error.revision == 3
         assert opened.current == Settings(5)
+
         server.server.put(b"/app/name", b"x")
         assert catch_up(opened) == [], "the same error is reported once"
         assert caplog.messages == ["the configuration '/app/' is invalid and was not applied: level is too large"]
+
+        # The repair also applies the change that was held back.
         server.server.put(b"/app/level", b"5")
         (reported,) = catch_up(opened)
         assert reported.fields == ("name",)
@@ -95,10 +105,12 @@ def test_opening_fails_if_the_first_state_is_invalid(server: Server, client: Cli
 def test_unknown_keys_are_logged_once(server: Server, client: Client, caplog: pytest.LogCaptureFixture) -> None:
     server.server.put(b"/app/stranger", b"\xff")
     server.server.put(b"/app//x", b"1")
+
     with config(client) as opened:
         server.server.put(b"/app/stranger", b"2")
         catch_up(opened)
         opened.update({"level": 1})
+
     assert [record.getMessage() for record in caplog.records] == [
         "the configuration '/app/': the stored key 'stranger' is not a field of the model and is ignored"
     ]
@@ -110,6 +122,7 @@ def test_reading_requires_an_open_configuration(client: Client) -> None:
     for look in (lambda: closed.current, lambda: closed.revision, lambda: closed.error, lambda: closed.origin("level")):
         with pytest.raises(UsageError, match="not open"):
             look()
+
     with closed, pytest.raises(UsageError, match="no field 'nothing'"):
         closed.origin("nothing")
 
@@ -118,6 +131,7 @@ def test_a_lost_permission_is_an_error_and_the_last_state_stays(server: Server, 
     with config(client) as opened:
         following: Any = opened._following
         following.failure = RequestRefused("no", code=7)
+
         assert opened.current == Settings()
         assert opened.error is following.failure
 
@@ -128,11 +142,13 @@ def test_a_lost_permission_is_an_error_and_the_last_state_stays(server: Server, 
 def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Client, tmp_path: Path) -> None:
     file = tmp_path / "app.json"
     file.write_text(json.dumps({"format": 1, "of": "/app/", "revision": 7, "state": {"level": "7"}}))
-    server.server.put(b"/app/level", b"100")
+    server.server.put(b"/app/level", b"100")  # invalid
+
     with config(client, cache_file=file) as opened:
         assert opened.current == Settings(7)
         assert opened.stale is True
         assert str(opened.error) == "level is too large"
+
         opened.update({"level": 8})
         catch_up(opened)
         assert opened.current == Settings(8)
@@ -160,6 +176,7 @@ def test_opening_fails_without_server_and_last_good_state(
     file = tmp_path / "app.json"
     if content is not None:
         file.write_bytes(content)
+
     client.failures = [Unavailable("no server")] * 20
     with pytest.raises(CallTimeout, match="timed out reading"), config(client, cache_file=file):
         pass
@@ -167,10 +184,11 @@ def test_opening_fails_without_server_and_last_good_state(
 
 def test_a_file_that_cannot_be_written_is_logged_once(client: Client, tmp_path: Path, caplog: Any) -> None:
     with config(client, cache_file=tmp_path / "app.json") as opened:
-        tmp_path.rmdir()
+        tmp_path.rmdir()  # the file can no longer be created
         following: Any = opened._following
         opened._save_state(following)
         opened._save_state(following)
+
     assert len(caplog.records) == 1
 
 
@@ -185,6 +203,7 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
     with config(client, cache_file=file) as opened:
         following: Any = opened._following
         opened._save_state(following)
+
     assert file.read_text() == "old"
     assert len(list(tmp_path.iterdir())) == 1
 
@@ -196,6 +215,7 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
     reported: list[ConfigChange[Any]] = []
 
     def on_change(change: ConfigChange[Any]) -> None:
+        """Cause another change and fail, twice. Close the configuration in the third call."""
         reported.append(change)
         if len(reported) == 3:
             opened.close()
@@ -208,9 +228,12 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
     with opened:
         server.server.put(b"/app/level", b"100")
         catch_up(opened)
+
+        # Run the background task that calls `on_change`.
         _, tell = client.programs
         # As if it had been opened on an invalid state, with a last-good-state file.
         run_blocking(tell(client))
+
     assert [change.new.level for change in reported] == [0, 2, 3]
     assert [change.error is None for change in reported] == [False, True, True]
     assert [change.old for change in reported] == [Settings()] * 3
@@ -235,9 +258,11 @@ class Flaky:
 def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(3)
+
     with coord.connect("memory://") as client, client.config("app", on_change=reported) as opened:
         opened.update({"level": "debug"})
         assert reported.handled.wait(30)
+
     assert reported.new == {"level": "debug"}
 
 
@@ -248,6 +273,7 @@ async def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: p
     async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
         await opened.update({"level": "debug"})
         assert await asyncio.to_thread(reported.handled.wait, 30)
+
     assert reported.new == {"level": "debug"}
 
 
@@ -256,16 +282,20 @@ def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: py
     pending.add([ConfigChange(1, 2, ("level",), 7)])
     now = 0.0
     pauses = []
+
     for _ in range(10):
         pending.failed(OSError("busy"), now)
         pauses.append(pending.delay(now) or 0)
         now += pauses[-1]
+
     assert pauses[0] == 0.5
     assert pauses[1] == 1
     assert pauses[-1] == 60
     assert len(caplog.records) == 1
+
     pending.add([ConfigChange(2, 3, ("name",), 8)])
     assert pending.delay(now) == 0, "a newer change is due at once"
     assert pending.change == ConfigChange(1, 3, ("level", "name"), 8)
+
     pending.succeeded()
     assert pending.delay(now) is None

@@ -23,6 +23,7 @@ def client() -> Client:
 
 
 def lose_data(client: Client, *backup: Put) -> None:
+    """Replace the stored configuration with `backup`, and let the client notice a reset of the cluster."""
     client.sandbox.server.txn(Txn(then=(Delete(b"/app/", b"/app0"),)))
     client.sandbox.server.txn(Txn(then=backup))
     client.sandbox.clock.advance(1)
@@ -30,6 +31,7 @@ def lose_data(client: Client, *backup: Put) -> None:
 
 
 def lost_fields(opened: Any) -> Any:
+    """Return the fields that the configuration reports as lost."""
     assert isinstance(opened.error, ConfigLost)
     return opened.error.fields
 
@@ -40,19 +42,27 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
         assert catch_up(opened) == []
         assert opened.current == Settings(5, "production")
         assert lost_fields(opened) == ("level", "name")
+
         with pytest.raises(UsageError, match="name cannot be removed"):
             opened.update({"name": DEFAULT})
+
+        # An update starts from the kept value, and stores only its own field.
         assert opened.update(lambda now: {"level": now.level + 1}).new == Settings(6, "production")
         assert stored(client.sandbox) == {"/app/level": b"6"}
         assert lost_fields(opened) == ("name",)
+
         following: Any = opened._following
         following.follower.close()  # read again, as after a compaction
         catch_up(opened)
+
         opened.update({"level": DEFAULT})
         assert opened.current == Settings(0, "production")
+
+        # Storing the kept values again ends the error.
         opened.update_stored(opened.kept)
         assert opened.error is None
         assert stored(client.sandbox) == {"/app/name": b"production"}
+
         opened.update({"name": DEFAULT})
         assert opened.current == Settings()
         assert opened.error is None
@@ -61,9 +71,11 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
 def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(client: Client) -> None:
     with config(client, dict) as opened:
         opened.update({"limits": {"ann": 1, "bob": 2}})
+
         lose_data(client)
         catch_up(opened)
         opened.update({"limits/ann": 3, "limits/eve": 4})
+
         opened.update_stored(opened.kept)
         assert opened.current["limits"] == {"ann": 3, "bob": 2, "eve": 4}
         assert opened.kept == {}
@@ -72,8 +84,10 @@ def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(c
 def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None:
     with config(client, dict) as opened:
         opened.update({"keys/revoked": 1})
+
         lose_data(client)
         catch_up(opened)
+
         assert opened.update({"keys": {"new": 2}}).new["keys"] == opened.current["keys"] == {"new": 2}
 
 
@@ -81,6 +95,7 @@ def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
     with config(client) as opened:
         client.sandbox.server.put(b"/app/level", b"eight")
         assert catch_up(opened)[0].error is not None
+
         lose_data(client)
         assert catch_up(opened) == []
         assert opened.current == Settings(5, "production")
@@ -97,6 +112,7 @@ def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
     with config(client) as opened:
         lose_data(client)
         catch_up(opened)
+
         lose_data(client, Put(b"/app/level", b"4"))
         assert [change.new for change in catch_up(opened)] == [Settings(4)]
         assert opened.error is None
@@ -104,6 +120,8 @@ def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
 
 def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Path) -> None:
     file = tmp_path / "app.json"
+
+    # The second start finds an empty store, and uses the file that the first one wrote.
     for _ in range(2):
         with config(client, cache_file=file) as opened:
             following: Any = opened._following
@@ -111,6 +129,8 @@ def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Pa
             assert opened.current == Settings(5, "production")
         assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
         lose_data(client)
+
+    # Without the file, an empty store means the defaults.
     file.unlink()
     with config(client, cache_file=file) as opened:
         assert opened.current == Settings()

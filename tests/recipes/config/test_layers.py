@@ -20,6 +20,7 @@ from tests.recipes.config.models import Db, Everything, Model, Port, PydanticDb,
 
 
 def changed(texts: Mapping[str, str], changes: Any, model: Any = dict, current: Any = None) -> dict[str, str]:
+    """Return the stored texts after applying `changes` to `texts`."""
     shape = schema_of(model)
     return apply_changes(texts, requested_values(changes, current, shape), shape)
 
@@ -53,6 +54,7 @@ def test_a_field_that_changes_is_taken_out_of_a_json_object() -> None:
 def test_a_changed_copy_changes_only_the_fields_that_differ() -> None:
     current = Everything(whole=1)
     assert changed({}, dataclasses.replace(current, whole=2), Everything, current) == {"whole": "2"}
+
     shown = Model.model_validate({"whole": 1})
     copied = shown.model_copy(update={"db": PydanticDb(port=2)})
     assert changed({}, copied, Model, shown) == {"db/port": "2"}
@@ -76,6 +78,7 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("APP_DB__PORT", "3")
     monkeypatch.setenv("APP_MAYBE", "environment")
     monkeypatch.setenv("APP_NOTHING", "ignored")
+
     shape = schema_of(Everything)
     made = layers(
         Everything,
@@ -83,12 +86,15 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
         read_file(file, shape),
         read_environment("APP_", shape, {}),
     )
+
     found = made.build({"maybe": "stored"})
+
     assert found.value.text == "default"
     assert found.value.whole == 2
     assert found.value.part == 3.0
     assert found.value.maybe == "stored"
     assert found.value.db == Db("file", Port(3))
+
     assert dict(found.origins) == {
         "text": "defaults",
         "whole": "file",
@@ -103,12 +109,14 @@ def test_a_layer_hides_values_that_conflict_with_it() -> None:
     """A value over a record, a record over a value, and None over a record."""
     below = Layer("file", {"a": 1, "b/x": 1, "c/x": 1, "d": {}})
     made = layers(dict, below)
+
     assert made.build({"a/x": "2", "b": "2", "c/y": "2", "d/x": "2"}).value == {
         "a": {"x": 2},
         "b": 2,
         "c": {"x": 1, "y": 2},
         "d": {"x": 2},
     }
+
     stored = apply_changes({"other/port": "1"}, {"other": None}, schema_of(Model))
     assert stored == {"other": "null"}
     assert layers(Model, Layer("file", {"other/host": "a"})).build(stored).value.other is None

@@ -59,12 +59,14 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
 
 
 def model_of(flavour: str, kind: Any) -> Any:
+    """Return a model with one field `value` of this type: a dataclass, or a "lax" or "strict" pydantic model."""
     if flavour == "dataclass":
         return dataclasses.make_dataclass("Model", [("value", kind)])
     return pydantic.create_model("Model", __config__={"strict": flavour == "strict"}, value=(kind, ...))
 
 
 def read_back(model: Any, changes: Any) -> Any:
+    """Apply the changes with one client, and return the configuration that another client reads."""
     server = Sandbox()
     config(Client(server, 1), model).update(changes)
     with config(Client(server, 2), model) as reader:
@@ -109,9 +111,11 @@ def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[d
         assert read() == value
         writer.update({"value/a": entry})
         assert read() == {**value, "a": entry}
+
     writer.update({"value": {"a": 1, "b": 2}})
     writer.update_stored({"value/b": None, "value/c": "3"})
     assert read() == {"a": 1, "c": 3}
+
     writer.update_stored({"value": '{"/": 4}'})
     assert read() == {"/": 4}
 
@@ -123,6 +127,7 @@ def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
         keys: dict[str, str] = {"ann": "1"}
 
     current = read_back(Model, {"db": {"port": 1}, "replica/port": 2, "keys/bob": "2"})
+
     assert current.db.host == "primary"
     assert current.replica.host == "replica"
     assert current.keys == {"ann": "1", "bob": "2"}
@@ -133,8 +138,10 @@ def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
 def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObject) -> None:
     values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
     value = data.draw(values | st.none())
+
     server = Sandbox()
     defaults = {"value": data.draw(values)}
+
     config(Client(server, 1), dict, defaults=defaults).update({"value": value})
     with config(Client(server, 2), dict, defaults=defaults) as reader:
         assert reader.current == {"value": value}
@@ -164,7 +171,9 @@ def test_text_is_parsed_as_the_type_of_the_default(
         server.server.put(b"/app/value", text.encode())
     else:
         monkeypatch.setenv("APP_VALUE", text)
+
     reader = config(Client(server, 1), dict, defaults={"value": default}, env_prefix="APP_")
+
     if value is ConfigInvalid:
         with pytest.raises(ConfigInvalid, match=r"^value: Input should be"):
             reader.open()
@@ -223,12 +232,16 @@ def test_settings_refuse_an_invalid_value_that_the_writer_overrides(
         workers: int = pydantic.Field(1, alias="APP_THREADS")
         db: PydanticDb = PydanticDb()
 
+    # The writer's environment overrides both fields, so its own value would never be invalid.
     monkeypatch.setattr(os, "environ", {"APP_PASSWORD": "secret", "APP_THREADS": "2", "APP_DB__PORT": "2"})
     writer = live(Settings, "/app/")
+
     with pytest.raises(ConfigInvalid, match="valid integer"):
         writer.update({field: "many"})
+
     writer.update({field: 3})
     assert writer.current.workers == 2
     assert writer.current.db.port == 2
+
     assert [each.value for each in coord_client.range("/app/", prefix=True).items] == [b"3"]
     writer.close()

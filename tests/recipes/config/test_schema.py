@@ -140,6 +140,7 @@ def test_a_pydantic_model_validates_itself() -> None:
         db__port="1",
         other__host="b",
     )
+
     assert found.text == "5"
     assert found.whole == 7
     assert found.secret.get_secret_value() == "123"
@@ -169,10 +170,12 @@ def test_secrets_are_stored_as_they_are() -> None:
 def test_a_pydantic_model_decides_about_unknown_fields(extra: Any) -> None:
     model = pydantic.create_model("Extra", __config__=pydantic.ConfigDict(extra=extra), known=(int, 0))
     made = layers(model)
+
     if extra == "forbid":
         with pytest.raises(ConfigInvalid, match="unknown: Extra"):
             made.build({"unknown/x": "1"})
         return
+
     found = made.build({"known": "1", "unknown/x": "1"}).value
     assert found.known == 1
     assert (found.model_extra or {}) == ({"unknown": {"x": 1}} if extra == "allow" else {})
@@ -230,6 +233,7 @@ def test_other_models_are_refused(model: Any) -> None:
 
 def test_values_are_read_only() -> None:
     found = built(dict, a="[1]", b__c="2")
+
     for change in (
         lambda: found.update({"x": 1}),
         lambda: found.__setitem__("a", 1),
@@ -239,7 +243,10 @@ def test_values_are_read_only() -> None:
     ):
         with pytest.raises(TypeError, match="update"):
             change()
+
     assert found == {"a": [1], "b": {"c": 2}}
+
+    # Copies can be modified.
     for other in (copy.deepcopy(found), pickle.loads(pickle.dumps(found)), dict(found)):
         other["new"] = 1
     assert json.loads(json.dumps(found)) == found

@@ -55,6 +55,8 @@ def file(tmp_path: Path) -> Path:
 
 def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None:
     config = client.config("/app/", file=file)
+
+    # For each field: the stored texts, and the values that they are read as.
     readings: dict[str, dict[str, Any]] = {
         "debug": {"False": False, "0": False, "maybe": "maybe", "2": 2, "null": None},
         "version": {"1.10": "1.10", '"1.10"': "1.10", "12e4567": "12e4567", "[1]": [1], "null": None},
@@ -62,9 +64,12 @@ def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None
         "since": {"2021-02-03": date(2021, 2, 3), "0": 0},
         "db": {"5": 5},
     }
+
     for name, values in readings.items():
         for text, value in values.items():
             assert repr(config.update_stored({name: text}).new[name]) == repr(value)
+
+    # An update may also give a field another type.
     changed = config.update({"db/pin": "1234", "workers": "many", "debug": {"sql": True}}).new
     assert changed["db"] == {"pin": "1234"}
     assert changed["workers"] == "many"
@@ -119,9 +124,11 @@ def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, m
 
 def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> None:
     texts = {"name": "1.10", "level": "1", "labels/b": "2", "db/host": "db1", "tree/a": "{}"}
+
     with client.config("/app/", Aliased) as config:
         config.update_stored(texts)
         assert config.current == Aliased(name="1.10", level="1", labels={"a": "x", "b": "2"}, db=Db("db1", 2))
+
         until(lambda: config.status().processes and not config.check(texts), "the schema is published")
         assert config.check({"level": '"1"'}) == ()
         with pytest.raises(ConfigInvalid):
@@ -130,10 +137,13 @@ def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> Non
 
 def test_an_alias_is_written_as_version_1_1_reads_it(client: coord.Client) -> None:
     config = client.config("/app/", Aliased, defaults={"db": {"port": 3}})
+
     change = config.update({"name": "null", "level": "1", "db": {"host": "a"}})
     assert change.new == Aliased(name="null", level="1", db=Db("a", 1))
     assert config.stored().texts == {"name": '"null"', "level": '"1"', "db": '{"host":"a"}'}
+
     with pytest.raises(UsageError, match="assign labels as a whole"):
         config.update({"labels/a": "y"})
+
     root = client.config("/root/", pydantic.RootModel[Table[int]])
     assert root.update_stored({"root": '{"a":1}'}).new.root == {"a": 1}

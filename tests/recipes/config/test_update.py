@@ -53,10 +53,12 @@ def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
     assert change == ConfigChange(Settings(), Settings(5, "x"), ("level", "name"), 2)
     assert len(client.requests) == 2
     assert stored(server) == {"/app/level": b"5", "/app/name": b"x"}
+
     with config(client) as opened:
         client.requests.clear()
         opened.update({"level": 6})
         assert len(client.requests) == 2
+
         assert opened.update({"level": 6}).fields == ()
         assert len(client.requests) == 3, "an update without changes writes nothing"
         assert len(opened.history()) == 2
@@ -69,24 +71,30 @@ def test_a_field_called_timeout(server: Server, client: Client) -> None:
         level: int = 0
 
     slow: Config[Slow] = Config(client, "/app/", Slow)
+
     with pytest.raises(TypeError):
         slow.update(timeout=30, level=1)  # type: ignore[call-arg]  # fields are not keyword arguments
     assert stored(server) == {}
+
     assert slow.update({"timeout": 30}, timeout=3).new == Slow(30)
     assert config(client).update({"level": 1}, timeout=3).fields == ("level",)
 
 
 def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: Any) -> None:
     loose: Config[dict[str, Any]] = Config(client, "/app/", dict)
+
     with config(client) as opened, Lock(client, "/app/migrate") as held:
         server.server.put(b"/app/12/34", b"a field, whatever it looks like")
+
         catch_up(opened)
         first = opened.update({"level": 1})
         assert first.fields == ("level",)
         assert loose.update({"level": 2}).old == {"level": 1, "12": {"34": "a field, whatever it looks like"}}
+
         held.release()
         catch_up(opened)
         opened.update({"level": 3})
+
     loose.rollback(first.revision)
     assert stored(server) == {"/app/level": b"1", "/app/12/34": b"a field, whatever it looks like"}
     assert "migrate" not in caplog.text
@@ -96,14 +104,18 @@ def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
     with config(client) as opened:
         opened.update({"level": 1})
         catch_up(opened)
+
+        # Another client writes, and this one has not received the event yet.
         server.server.put(b"/app/name", b"other")
         server.server.put(b"elsewhere", b"x")
+
         with pytest.raises(ConfigConflict) as conflict:
             opened.update({"level": 2})
         assert conflict.value.fields == ("name",)
         assert conflict.value.revision == 3
         assert conflict.value.retryable is True
         assert stored(server)["/app/level"] == b"1"
+
         catch_up(opened)
         assert opened.update({"level": 2}).new == Settings(2, "other")
 
@@ -113,6 +125,7 @@ def test_a_conflict_between_reading_and_writing(server: Server, client: Client) 
         interfere(client, lambda: server.server.put(b"/app/name", b"other"))
         with pytest.raises(ConfigConflict):
             opened.update({"level": 2})
+
     assert stored(server) == {"/app/name": b"other"}
 
 
@@ -120,6 +133,7 @@ def test_a_function_is_called_again_after_a_conflict(server: Server, client: Cli
     interfere(client, lambda: server.server.put(b"/app/level", b"10"))
     with config(client) as opened:
         assert opened.update(lambda now: {"level": now.level + 1}).new.level == 11
+
         catch_up(opened)
         interfere(client, lambda: server.server.put(b"/app/name", b"x"))
         assert opened.update(lambda now: Settings(now.level + 1, now.name)).new == Settings(12, "x")
@@ -153,6 +167,7 @@ def interfere(client: Client, act: Callable[[], object]) -> None:
 def test_invalid_changes_are_not_written(server: Server, client: Client, changes: Any, error: type[Exception]) -> None:
     with config(client) as opened, pytest.raises(error):
         opened.update(changes)
+
     assert not any(isinstance(request, Txn) and request.writes for request in client.requests)
 
 
@@ -160,31 +175,42 @@ def test_default_uncovers_the_layer_below(server: Server, client: Client) -> Non
     with config(client, defaults={"level": 3}) as opened:
         opened.update({"level": 5})
         catch_up(opened)
+
         assert opened.update({"level": DEFAULT}).new == Settings(3)
         catch_up(opened)
         assert opened.origin("level") == "defaults"
+
     assert stored(server) == {}
 
 
 def test_an_invalid_state_is_repaired_by_setting_the_field(server: Server, client: Client) -> None:
     server.server.put(b"/app/level", b"\xff")
+
     with pytest.raises(ConfigInvalid, match="not UTF-8"):
         config(client).update(lambda now: {"level": 1})
     with pytest.raises(ConfigInvalid, match="not UTF-8"):
         config(client).update({"name": "x"})
+
     assert config(client).update({"level": 1}).new == Settings(1)
+
     first, _ = config(client).history()
     assert config(client).diff(first.revision)[0].before == "\udcff", "the history has the exact bytes"
 
 
 def test_large_states_are_one_transaction(server: Server, client: Client) -> None:
+    # More fields than one transaction has operations.
     many = {f"f{number:04}": number for number in range(4 * MAX_OPERATIONS + 5)}
     opened = config(client, dict)
+
     assert opened.update(many).revision == 2
     assert opened.update({name: value + 1 for name, value in many.items()}).revision == 3
+
+    # Another client deletes a field between the read and the write.
     interfere(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/f0200"),))))
     change = opened.update(lambda now: {"f0200": now.get("f0200", 5) + 1})
-    assert (change.revision, change.new["f0200"]) == (5, 6), "a field that changes is always compared"
+    assert change.revision == 5
+    assert change.new["f0200"] == 6, "a field that changes is always compared"
+
     assert group_operations((Put(b"a"),)) == (Put(b"a"),)
 
 
@@ -198,10 +224,12 @@ def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> N
 
 
 def made(client: Client, keep: int = 100) -> Update:
+    """Return an update of "/app" with 20 s for its retries."""
     return Update(key_ranges(), ChangeMetadata("me", "me", 0.0), keep, Retrier(client, client.now() + 20))
 
 
 def count_up(found: Any) -> dict[str, str]:
+    """Return the stored texts with the level increased by one."""
     return {**found.texts, "level": str(int(found.texts.get("level", "0")) + 1)}
 
 
@@ -226,6 +254,7 @@ def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, 
     writes: list[Txn] = []
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
+        """Lose the first write while another client writes, and lose the response to the third."""
         if not request.writes:
             return await plain(request, deadline=deadline)
         writes.append(request)
@@ -239,6 +268,7 @@ def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, 
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
     written = run_blocking(made(client).apply(count_up))
+
     assert written.before == {"level": "7"}
     assert written.after == {"level": "8"}
     assert written.revision == 3
@@ -248,6 +278,7 @@ def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, 
 def test_a_lost_response_is_found_although_others_wrote_since(server: Server, client: Client) -> None:
     lose_answer(client, lambda: config(client).update(lambda now: {"level": now.level + 1}))
     written = run_blocking(made(client).apply(count_up))
+
     assert written.revision == 2
     assert written.after == {"level": "1"}
     assert stored(server) == {"/app/level": b"2"}
@@ -256,6 +287,7 @@ def test_a_lost_response_is_found_although_others_wrote_since(server: Server, cl
 def test_a_short_history_leaves_the_outcome_unknown(server: Server, client: Client) -> None:
     other = config(client, keep=1)
     lose_answer(client, lambda: other.update(lambda now: {"level": now.level + 1}))
+
     with pytest.raises(OutcomeUnknown, match="too short"):
         run_blocking(made(client).apply(count_up))
 
@@ -277,7 +309,9 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
         return await plain(request, deadline=deadline)
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
+
     assert run_blocking(made(client).apply(count_up)).after == {"level": "1"}
+
     assert stored(server) == {"/app/level": b"1"}
     assert len(run_blocking(read_history(client, key_ranges(), None))) == 1
 
@@ -285,6 +319,7 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
 @pytest.mark.parametrize("failure", [RequestRefused("no space", code=8), None])
 def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client, failure: Any) -> None:
     async def commit(request: Txn, *, deadline: float | None) -> Any:
+        """Lose every write, or lose the first and refuse the others."""
         if not request.writes:
             return server.server.txn(request)
         commits.append(request)
@@ -307,6 +342,7 @@ def test_a_conflict_after_a_lost_response_is_an_unknown_outcome(server: Server, 
     late: list[Txn] = []
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
+        """Lose the first write while another client changes the configuration."""
         if request.writes and not late:
             late.append(request)
             server.server.put(b"/app/name", b"in the way")
@@ -323,11 +359,14 @@ def test_a_conflict_after_a_lost_response_is_an_unknown_outcome(server: Server, 
 
 def test_history_diff_and_rollback(server: Server, client: Client) -> None:
     opened = config(client, author="me")
+
+    # Revisions 2 and 4 are direct writes, which have no author.
     server.server.put(b"/app/level", b"1")
     opened.update({"level": 2, "name": "a"})
     server.server.put(b"/app/level", b"3")
     opened.update({"name": "b"})
     opened.update({"name": DEFAULT})
+
     found = opened.history()
     assert [(each.revision, each.author, each.changed) for each in found] == [
         (2, "", ("level",)),
@@ -337,15 +376,18 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
         (6, "me", ("name",)),
     ]
     assert [dict(each.texts) for each in found[:2]] == [{"level": "1"}, {"level": "2", "name": "a"}]
+
     assert [(each.field, each.before, each.after) for each in opened.diff(2, 3)] == [
         ("level", "1", "2"),
         ("name", None, "a"),
     ]
     assert opened.diff(6) == ()
+
     change = opened.rollback(3)
     assert change.new == Settings(2, "a")
     assert change.revision == 7
     assert stored(server) == {"/app/level": b"2", "/app/name": b"a"}
+
     assert opened.rollback(2).new == Settings(1)
     assert stored(server) == {"/app/level": b"1"}
     assert opened.rollback(2).fields == ()
@@ -354,6 +396,7 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
 def test_unknown_revisions_are_refused(client: Client) -> None:
     opened = config(client)
     opened.update({"level": 1})
+
     for call in (opened.rollback, opened.diff):
         with pytest.raises(RevisionNotFound) as missing:
             call(77)
@@ -364,6 +407,7 @@ def test_unknown_revisions_are_refused(client: Client) -> None:
 def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Client) -> None:
     config(client, dict).update({"level": 100})
     config(client, dict).update({"level": 1})
+
     with pytest.raises(ConfigInvalid):
         config(client).rollback(2)
     assert stored(server) == {"/app/level": b"1"}
@@ -371,9 +415,11 @@ def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Clien
 
 def test_a_history_of_one_entry_omits_changes_by_others(server: Server, client: Client) -> None:
     opened = config(client, keep=1)
+
     for level in (b"7", b"8"):
         server.server.put(b"/app/level", level)
         opened.update({"level": 9})
+
     (entry,) = opened.history()
     assert entry.texts["level"] == "9"
 
@@ -382,16 +428,21 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
     history = key_ranges().history
     for key in (b"x", b"", b"0000000000000007"):
         server.server.put(history + key, b"?")
+
     opened = config(client)
     opened.update({"level": 1})
+
     (entry,) = opened.history()
     assert {entry} == set(opened.history())
     assert sorted(server.server.keys(history)) == [
         history + key for key in (b"", b"0000000000000007", b"0000000000000008", b"x")
     ]
+
+    # An invalid entry that sorts after all others blocks updates.
     server.server.put(history + b"9", b"in the way")
     with pytest.raises(ConfigInvalid, match="delete it"):
         opened.update({"level": 2})
+
     for value in (b"[]", b'{"state":{"a":1},"changed":[],"author":""}', b'{"state":{},"changed":[],"author":5}'):
         assert parse_entry(KeyValue(b"k", value)) is None
 
@@ -418,20 +469,24 @@ def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
     tool: Config[dict[str, Any]] = Config(Client(Sandbox(), 1), "/app/", author="console")
     tool.update_stored({"workers": "4", "level": "info"})
     seen = tool.stored()
+
     change = tool.update_stored({"workers": "5", "level": None}, if_revision=seen.revision)
     assert change.differences == tool.diff(seen.revision)
+
     with pytest.raises(ConfigConflict) as caught:
         tool.update_stored({"workers": "6"}, if_revision=seen.revision)
     assert caught.value.fields == ("workers",)
     assert tool.stored().texts == {"workers": "5"}
+
     tool.rollback(seen.revision)
     assert tool.stored().texts == seen.texts == {"workers": "4", "level": "info"}
     assert [entry.author for entry in tool.history()] == ["console"] * 3
 
 
 def test_a_lost_response_is_resolved_without_the_entry_for_an_outside_edit(server: Server, client: Client) -> None:
+    # A direct write, too large to fit into a request twice.
     server.server.txn(Txn(then=(Put(b"/app/name", b"x" * 6000),)))
-    lose_responses(client, True)
+    lose_responses(client, True)  # the next write is applied, but its response is lost
     commit = client._commit
 
     async def limited(request: Txn, *, deadline: float | None) -> Any:
@@ -441,4 +496,6 @@ def test_a_lost_response_is_resolved_without_the_entry_for_an_outside_edit(serve
 
     client._commit = limited  # type: ignore[method-assign]  # stands in for the server's limit
     change = config(client).update({"level": 5})
-    assert [(entry.revision, entry.changed) for entry in config(client).history()] == [(change.revision, change.fields)]
+
+    history = config(client).history()
+    assert [(entry.revision, entry.changed) for entry in history] == [(change.revision, change.fields)]

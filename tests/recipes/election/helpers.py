@@ -9,7 +9,7 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 
 class Client(DirectBackend):
-    """A client that runs background tasks immediately."""
+    """A client that must not start background tasks."""
 
     timeout: float | None = 5.0
 
@@ -18,12 +18,14 @@ class Client(DirectBackend):
 
 
 def client_of(sandbox: Sandbox) -> Client:
+    """Add a client to the sandbox."""
     made = Client(sandbox, len(sandbox.clients) + 1)
     sandbox.clients.append(made)
     return made
 
 
 def keys(sandbox: Sandbox) -> list[bytes]:
+    """Return the keys of all candidates."""
     return sorted(sandbox.server.keys(b"cron/"))
 
 
@@ -32,10 +34,10 @@ class OtherCandidate:
 
     def __init__(self, sandbox: Sandbox, value: bytes) -> None:
         self.client = client_of(sandbox)
-        session = self.client.keeper
-        self.key = b""
-        outcome: list[Any] = []
-        session.request_session(10, outcome.append)
+        sessions: list[Any] = []
+        self.client.keeper.request_session(10, sessions.append)
         self.client.keep()
-        self.key = b"cron/%x-1" % outcome[0].lease
-        sandbox.server.txn(Txn(then=(Put(self.key, value, outcome[0].lease),)))
+        lease = sessions[0].lease
+
+        self.key = b"cron/%x-1" % lease
+        sandbox.server.txn(Txn(then=(Put(self.key, value, lease),)))

@@ -26,6 +26,7 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 @pytest.mark.parametrize("continuous", [False, True])
 def test_each_campaign_has_its_own_time(monkeypatch: pytest.MonkeyPatch, continuous: bool) -> None:
+    """Each campaign stores the time at which it began, not that of the first campaign."""
     client = client_of(sandbox := Sandbox())
     election = Election(client, "cron")
     times = list[float]()
@@ -42,16 +43,19 @@ def test_each_campaign_has_its_own_time(monkeypatch: pytest.MonkeyPatch, continu
                 lead(transition.leader)
     else:
         election.leader_only(lead)()
+
     assert times[1] >= times[0] + 60
 
 
 def test_a_block_leads_and_resigns() -> None:
     sandbox = Sandbox()
     election = Election(client_of(sandbox), "cron")
+
     with election.lead("a") as leader:
         assert keys(sandbox) == [leader.key]
         assert leader.term == leader.fence == sandbox.server.create_revision(leader.key)
         assert election.leading is leader
+
         found = election.leader()
         assert found is not None
         assert found.text == "a"
@@ -59,6 +63,7 @@ def test_a_block_leads_and_resigns() -> None:
         assert found.term == leader.term
         assert found.lease == leader.lease
         assert repr(leader).startswith("<Leadership 'cron' HELD")
+
     assert keys(sandbox) == []
     assert election.leader() is None
     assert election.leading is None
@@ -68,9 +73,11 @@ def test_a_block_leads_and_resigns() -> None:
 def test_a_term_costs_two_requests() -> None:
     client = client_of(Sandbox())
     election = Election(client, "cron")
-    election.campaign("a").resign()
+    election.campaign("a").resign()  # the first term also gets a lease
+
     client.requests.clear()
     election.campaign("a").resign()
+
     assert len(client.requests) == 2
 
 
@@ -91,12 +98,15 @@ def test_a_lock_of_the_same_name_excludes_it() -> None:
 def test_a_loss_raises_leadership_lost_at_the_end_of_the_block() -> None:
     sandbox = Sandbox()
     client = client_of(sandbox)
+
     with pytest.raises(LeadershipLost) as caught:
         lead_until_lost(client)
+
     assert caught.value.cause == "unreachable"
 
 
 def lead_until_lost(client: Client) -> None:
+    """Lead, lose the lease, and check that the leadership has ended."""
     with Election(client, "cron").lead("a") as leader:
         client.lose()
         assert leader.ended
@@ -111,9 +121,11 @@ def test_the_store_refuses_a_proclamation_of_a_former_leader() -> None:
     sandbox = Sandbox()
     election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
+
     sandbox.server.txn(Txn(then=(Delete(leader.key),)))
     with pytest.raises(LeadershipLost):
         election.proclaim("b")
+
     assert keys(sandbox) == []
     assert leader.state is LeaseState.LOST
 
@@ -131,6 +143,7 @@ def test_resigning_sets_lost_before_the_key_is_deleted(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(client, "withdraw", withdraw)
     assert leader.resign()
+
     assert seen == [(True, 1)]
     assert keys(sandbox) == []
 
@@ -145,8 +158,10 @@ def test_an_election_that_does_not_lead_cannot_proclaim_or_resign() -> None:
 def test_an_election_remembers_the_leadership_that_it_won() -> None:
     sandbox = Sandbox()
     election = Election(client_of(sandbox), "cron")
+
     election.campaign("a")
     assert len(keys(sandbox)) == 1
+
     assert election.resign() is True
     assert keys(sandbox) == []
     assert election.resign() is False
@@ -159,9 +174,11 @@ def test_candidates_are_listed_in_order() -> None:
     sandbox = Sandbox()
     election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
+
     OtherCandidate(sandbox, b"b")
     sandbox.server.put(b"cron/config", b"not a candidate")
     sandbox.server.put(b"cron/12", b"not a candidate either: it has no lease")
+
     found = election.candidates()
     assert [each.text for each in found] == ["a", "b"]
     assert found[0].id == leader.key.decode().removeprefix("cron/")
@@ -174,6 +191,8 @@ def test_observing_reports_each_change_once() -> None:
     watcher = client_of(sandbox)
     seen = Election(watcher, "cron").observe()
     assert next(seen) is None
+
+    # One action runs each time the observer waits. The second and the fourth do not change the leader.
     watcher.while_waiting += [
         lambda: election.campaign("a"),
         lambda: OtherCandidate(sandbox, b"b"),
@@ -181,20 +200,25 @@ def test_observing_reports_each_change_once() -> None:
         lambda: sandbox.server.put(b"cron/config", b"not a candidate"),
         election.resign,
     ]
-    assert [each and each.text for each in itertools.islice(seen, 3)] == ["a", "a2", "b"]
+
+    leaders = itertools.islice(seen, 3)
+    assert [leader and leader.text for leader in leaders] == ["a", "a2", "b"]
 
 
 # --- reports
 
 
 def reported(election: Election, *, until: int, **arguments: Any) -> list[RoleReport]:
+    """Campaign, and return the first `until` reports."""
     return [each.report for each in itertools.islice(election.transitions("me", **arguments), until)]
 
 
 def test_a_leader_reports_at_half_the_ttl() -> None:
     sandbox = Sandbox()
     before = sandbox.clock.now()
+
     received = reported(Election(client_of(sandbox), "cron", ttl=10), until=3)
+
     assert received == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
     assert sandbox.clock.now() == pytest.approx(before + 10)
     assert keys(sandbox) == [], "ending the iteration resigns"
@@ -205,24 +229,32 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
     held = Election(client_of(sandbox), "cron").campaign("other")
     client = client_of(sandbox)
     received = Election(client, "cron").transitions("me", interval=2)
+
     first = next(received)
     assert first.report == RoleReport.FIRST_FOLLOWER
     assert first.leader is None
     assert first.report.leads is False
     assert next(received).report is RoleReport.STILL_FOLLOWER
+
+    # The other leader resigns while this client waits.
     client.while_waiting.append(held.resign)
     turned = next(received)
     assert turned.report == RoleReport.TURNED_LEADER
     assert turned.report.leads is True
     assert isinstance(turned.leader, Leadership)
+
+    # Its lease is revoked.
     client.while_waiting.append(lambda: sandbox.server.revoke(turned.leader.lease))  # type: ignore[union-attr]  # it leads
     assert next(received).report is RoleReport.TURNED_FOLLOWER
     assert turned.leader.lost
+
+    # It campaigns again with a new lease, wins, and resigns.
     again = next(received)
     assert again.report is RoleReport.TURNED_LEADER
     assert again.leader is not None
     again.leader.resign()
     assert next(received).report is RoleReport.TURNED_FOLLOWER
+
     received.close()  # type: ignore[attr-defined]  # it is a generator
     assert keys(sandbox) == []
 
@@ -230,6 +262,7 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
 def test_a_follower_that_stops_iterating_leaves_the_queue() -> None:
     sandbox = Sandbox()
     held = Election(client_of(sandbox), "cron").campaign("other")
+
     assert reported(Election(client_of(sandbox), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
     assert keys(sandbox) == [held.key]
 
@@ -244,6 +277,7 @@ def test_a_leader_only_function_runs_again_after_a_loss() -> None:
 
     @Election(client, "cron").leader_only
     def job(leader: Leadership) -> str:
+        """The first three terms end early, each in another way."""
         terms.append(leader.term)
         if len(terms) == 1:
             client.lose()
@@ -271,6 +305,7 @@ def test_an_exception_of_the_function_ends_the_call() -> None:
 
     with pytest.raises(ZeroDivisionError):
         job()
+
     assert keys(sandbox) == []
 
 
@@ -307,9 +342,13 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
             raise ConnectionError("the database is down")
 
     getattr(job, control)()
-    waits = [later[0] - earlier[0] for earlier, later in itertools.pairwise(calls)]
+
+    # The pause doubles after each failure, up to 60 s, and starts over after the long term.
+    waits = [later - earlier for (earlier, _), (later, _) in itertools.pairwise(calls)]
     waits[-1] -= 100
-    assert all(most / 2 <= wait <= most for wait, most in zip(waits, (1, 2, 4, 8, 16, 32, 60, 60, 1), strict=True))
+    limits = (1, 2, 4, 8, 16, 32, 60, 60, 1)
+    assert all(limit / 2 <= wait <= limit for wait, limit in zip(waits, limits, strict=True))
+
     assert len({term for _, term in calls}) == 10
     assert caplog.text.count("ConnectionError: the database is down") == 9
     assert keys(sandbox) == []
@@ -318,9 +357,13 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client = Inline(Sandbox(), 1)
     led = list[Leadership]()
+
+    # These errors of the next two requests are temporary.
     client.failures += [SpaceExceeded("full"), ClusterReset("restored")]
     Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1
+
+    # This one is permanent.
     client.failures.append(PermissionDenied("no"))
     with pytest.raises(PermissionDenied):
         Election(client, "cron").leader_only(led.append).start()
@@ -330,6 +373,9 @@ def test_leadership_lasts_if_the_result_of_campaign_is_discarded() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     key = Election(client, "cron").campaign("me").key
+
+    # Nothing refers to the guard. Neither the collector nor the client's background work may release it.
     gc.collect()
     client.keep()
+
     assert list(sandbox.server.keys(b"cron/")) == [key]

@@ -30,6 +30,7 @@ def items(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValu
 
 
 def lock(name: str, owners: str) -> LockState:
+    """Return a lock whose queue has one owner for each letter. The first one holds it."""
     return LockState(name, "lock", tuple(lock_contenders(items(owners, name.encode()))))
 
 
@@ -39,9 +40,9 @@ def rwlock(name: str, owners: str) -> LockState:
 
 
 def semaphore(name: str, permits: int, owners: str) -> LockState:
-    places = [
-        each._replace(value=Demand(permits).add_to(each.value)) for each in items(owners, permits_of(name.encode()))
-    ]
+    """Return a semaphore whose queue has one owner for each letter."""
+    entries = items(owners, permits_of(name.encode()))
+    places = [entry._replace(value=Demand(permits).add_to(entry.value)) for entry in entries]
     return LockState(name, "semaphore", tuple(semaphore_contenders(places)), permits)
 
 
@@ -50,10 +51,12 @@ def letter(contender: Contender) -> str:
 
 
 def edges(*locks: LockState) -> list[tuple[str, str]]:
+    """Return the letter of each waiter, with the letters of those that it waits for."""
     return [(letter(wait.waiter), "".join(map(letter, wait.blockers))) for wait in LockGraph(1, locks).waits()]
 
 
 def circles(*locks: LockState) -> list[str]:
+    """Return each deadlock as the letters of its waiters."""
     return ["".join(letter(wait.waiter) for wait in circle) for circle in LockGraph(1, locks).cycles()]
 
 
@@ -105,6 +108,7 @@ def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
 def test_str_of_a_wait() -> None:
     (wait,) = LockGraph(1, (lock("shop", "AB"),)).waits()
     assert str(wait) == "B on h (pid 1) waits on 'shop' for A on h (pid 1)"
+
     (either,) = LockGraph(1, (semaphore("pool", 2, "ABC"),)).waits()
     assert str(either) == "C on h (pid 1) waits on 'pool' for A on h (pid 1) or B on h (pid 1)"
 
@@ -113,10 +117,13 @@ def test_it_is_read_at_one_revision() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     with Lock(client, "shop/a"), RWLock(client, "shop/b").read(), Semaphore(client, "shop/c", 2), Lock(client, "other"):
+        # Application keys that resemble queue entries.
         sandbox.server.txn(Txn(then=(Put(b"shop/12"), Put(b"shop/a/config"))))
         sandbox.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but without a lease
+
         client.requests.clear()
         graph = run_blocking(read_graph(client, "shop/", None))
+
         assert [(each.name, each.kind, each.permits) for each in graph.locks] == [
             ("shop/a", "lock", 0),
             ("shop/b", "rwlock", 0),
@@ -125,12 +132,9 @@ def test_it_is_read_at_one_revision() -> None:
         assert all(len(each.holders) == 1 for each in graph.locks)
         assert graph.revision == sandbox.server.machine.revision
         assert len(client.requests) == 4  # three ranges, and their queue entries
-        assert {each.name for each in run_blocking(read_graph(client, "", None)).locks} == {
-            "shop/a",
-            "shop/b",
-            "shop/c",
-            "other",
-        }
+
+        whole_graph = run_blocking(read_graph(client, "", None))
+        assert {each.name for each in whole_graph.locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
 
 def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
@@ -139,22 +143,28 @@ def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
     sandbox.server.grant(0x1F, 60)
     sandbox.server.txn(Txn(then=(Put(b"shop/1f", b"", 0x1F),)))
     (state,) = run_blocking(read_graph(client, "shop", None)).locks
+
     assert who(state.contenders[0]) == "lease 1f"
 
 
 def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Small pages, so that a few keys need several requests.
     monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 3)
     monkeypatch.setattr("coord.recipes._base.retry.READ_BATCH", 2)
     sandbox = Sandbox()
     client = sandbox.client()
+
     held = [Lock(client, f"shop/{number}").acquire() for number in range(5)]
     for number in range(7):
         sandbox.server.put(b"shop/x%d" % number, b"")
-    assert len(run_blocking(read_graph(client, "shop/", None)).locks) == len(held)
+
+    graph = run_blocking(read_graph(client, "shop/", None))
+    assert len(graph.locks) == len(held)
 
 
 def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 1)
+
     sandbox = Sandbox()
     client = sandbox.client()
     held = Lock(client, "shop/a").acquire()
@@ -162,6 +172,7 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
     plain = client.range
 
     async def compacted(request: object, **rest: object) -> object:
+        """Compact the revision of the first page, before the second page is read."""
         client.range = plain  # type: ignore[method-assign]  # the first read only
         answer = await plain(request, **rest)  # type: ignore[arg-type]  # as it came
         sandbox.server.put(b"x", b"")
@@ -170,6 +181,7 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
 
     client.range = compacted  # type: ignore[method-assign,assignment]  # the network between
     graph = run_blocking(read_graph(client, "shop/", None))
+
     assert graph.locks[0].contenders[0].key == held.key
     assert graph.revision == sandbox.server.machine.revision
 
@@ -181,6 +193,7 @@ def test_a_number_of_permits_that_is_invalid_hides_nobody(stored: bytes) -> None
     pool = Semaphore(client, "pool", 2)
     with pool as held:
         sandbox.server.txn(Txn(then=(Put(held.key, stored, held.lease),)))
+
         graph = run_blocking(read_graph(client, "pool", None))
         assert graph.waits() == []
         assert [each.holds for each in pool.contenders()] == [True]

@@ -34,9 +34,11 @@ def keys(sandbox: Sandbox, name: bytes = b"stock") -> list[bytes]:
 def test_uncontended_it_takes_two_requests() -> None:
     client = Sandbox().client()
     lock = Lock(client, "stock")
-    lock.acquire().release()
+    lock.acquire().release()  # the first acquisition also gets a lease
+
     client.requests.clear()
     lock.acquire().release()
+
     assert len(client.requests) == 2
 
 
@@ -45,7 +47,8 @@ def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition(kind: Any
     """Keys are reused, so a delayed write can find the key of the next owner."""
     client = Sandbox().client()
     with kind(client, "stock") as first:
-        delayed = first.txn().put("count", "stale").op
+        delayed = first.txn().put("count", "stale").op  # built now, and sent after the release
+
     with kind(client, "stock") as second:
         assert second.key == first.key
         assert not client.sandbox.server.txn(delayed).succeeded
@@ -74,16 +77,19 @@ def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(mon
     async def delayed_response(request: Any, *, deadline: float | None) -> Any:
         monkeypatch.undo()
         result = await commit(request, deadline=deadline)
-        sandbox.clock.advance(60)
+        sandbox.clock.advance(60)  # longer than the lease
         return result
 
     def release() -> None:
         held.release()
         monkeypatch.setattr(waiter, "_commit", delayed_response)
 
+    # While the waiter waits, the holder releases. The response that confirms the turn then takes 60 s.
     waiter.while_waiting.append(release)
     began = sandbox.clock.now()
     guard = Lock(waiter, "stock").acquire()
+
+    # It has acquired the lock again, under a live lease.
     assert sandbox.clock.now() >= began + 60
     assert guard.state is LeaseState.HELD
 
@@ -92,10 +98,13 @@ def test_a_waiter_finds_its_predecessor_when_it_joins() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     waiter = sandbox.client()
-    Lock(waiter, "other").acquire().release()
+    Lock(waiter, "other").acquire().release()  # gets a lease
     waiter.requests.clear()
+
+    # The holder releases as soon as the waiter blocks.
     waiter.while_waiting.append(held.release)
     Lock(waiter, "stock").acquire().release()
+
     assert len(waiter.requests) == 3  # the join, a read after the wait, and the release
 
 
@@ -103,7 +112,7 @@ def test_it_is_not_reentrant() -> None:
     lock = Lock(Sandbox().client(), "stock")
     with lock:
         assert lock.acquire(blocking=False) is False
-        with pytest.raises(Stuck):
+        with pytest.raises(Stuck):  # the backend's error for a call that would wait forever
             lock.acquire()
 
 
@@ -112,9 +121,11 @@ def test_release_twice_raises() -> None:
     client = sandbox.client()
     held = Lock(client, "stock").acquire()
     assert held.release() is True
+
     other = Lock(client, "stock").acquire()
     with pytest.raises(NotOwner):
         held.release()
+
     assert keys(sandbox) == [other.key]
     assert other.state is LeaseState.HELD
 
@@ -123,11 +134,14 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
     sandbox = Sandbox()
     client = sandbox.client()
     held = Lock(client, "stock").acquire()
+
+    # The request of the release fails.
     client.failures.append(Unavailable("down"))
     held.release()
     assert keys(sandbox) == [held.key]
+
     sandbox.clock.advance(1.01)  # the caller's own timeout has expired
-    client.keep()
+    client.keep()  # runs the client's background work
     assert keys(sandbox) == []
 
 
@@ -135,9 +149,12 @@ def test_a_lock_stays_held_if_the_result_of_acquire_is_discarded() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     key = Lock(client, "stock").acquire().key
+
+    # Nothing refers to the guard. Neither the collector nor the client's background work may release it.
     gc.collect()
     client.keep()
     assert keys(sandbox) == [key]
+
     with pytest.raises(NotOwner, match="held by this process through a different object"):
         Lock(client, "stock").release()
     with pytest.raises(NotOwner, match="not held by this caller"):
@@ -149,15 +166,20 @@ def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_s
     client = coord.connect(coord_server.url)
     guard = weakref.ref(client.lock("stock").acquire())
     owner = weakref.ref(client)
+
     del client
     gc.collect()
+
+    # Only the held lock keeps them alive now.
     held = guard()
     kept = owner()
     assert held is not None
     assert kept is not None
+
     with kept:
         if end == "release":
             assert held.release()
+
     del held, kept
     gc.collect()
     assert guard() is None
@@ -169,19 +191,21 @@ def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
     client = sandbox.client()
     with pytest.warns(RuntimeWarning, match="Lock 'stock' is released, because .* was abandoned"):
         Lock(client, "stock").__enter__()
-    client.keep()
+    client.keep()  # runs the client's background work, which deletes the key
     assert keys(sandbox) == []
 
 
 def test_a_guard_that_was_held_too_long_is_collected_without_a_warning() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
+
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         guard = weakref.ref(Lock(client, "stock", max_hold=1).acquire())
         sandbox.clock.advance(2)
-        client.keep()
+        client.keep()  # runs the client's background work, which ends the hold
         gc.collect()
+
     assert guard() is None
     assert caught == []
 
@@ -190,9 +214,11 @@ def test_a_released_guard_is_collected_without_a_warning() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         Lock(Sandbox().client(), "stock").acquire().release()
+
         lock = Lock(Sandbox().client(), "stock")
         lock.acquire()
         lock.release()
+
         del lock
         gc.collect()
 
@@ -211,9 +237,11 @@ def test_a_timeout_leaves_no_key() -> None:
     first = sandbox.client()
     second = sandbox.client()
     held = Lock(first, "stock").acquire()
+
     before = sandbox.clock.now()
     with pytest.raises(LockTimeout) as caught:
         Lock(second, "stock", timeout=3).acquire()
+
     assert sandbox.clock.now() == pytest.approx(before + 3)
     assert keys(sandbox) == [held.key]
     assert caught.value.name == "stock"
@@ -224,6 +252,8 @@ def test_without_a_timeout_it_waits_forever() -> None:
     sandbox = Sandbox()
     _held = Lock(sandbox.client(), "stock").acquire()
     lock = Lock(sandbox.client(), "stock", timeout=3)
+
+    # Stuck is the backend's error for a call that would wait forever.
     with pytest.raises(Stuck):
         lock.acquire(timeout=None)
     with pytest.raises(Stuck):
@@ -235,10 +265,13 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     client = sandbox.client()
     lock = Lock(client, "stock")
     lock.acquire().release()
+
+    # The server refuses the next request.
     client.failures.append(PermissionDenied("no", code=7, text="no"))
     with pytest.raises(PermissionDenied):
         lock.acquire()
-    client.keep()
+
+    client.keep()  # runs the client's background cleanup
     assert keys(sandbox) == []
     assert not client.keeper.tickets
 
@@ -253,8 +286,10 @@ def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -
     sandbox = Sandbox()
     sandbox.server.txn(Txn(then=(Put(key),)))
     client = sandbox.client()
+
     with caplog.at_level(logging.WARNING, logger="coord.lock"), Lock(client, "stock") as held:
         assert [each.key for each in Lock(client, "stock").contenders()] == [held.key]
+
     assert not caplog.records, "application keys under a lock's name must not cause a warning"
 
 
@@ -262,8 +297,11 @@ def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> No
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     sandbox.server.txn(Txn(then=(Put(b"stock/config"),)))
+
     second = sandbox.client()
     assert Lock(second, "stock").acquire(blocking=False) is False
+
+    # The holder releases as soon as the second client blocks.
     second.while_waiting.append(lambda: held.release())
     assert Lock(second, "stock").acquire().state is LeaseState.HELD
 
@@ -278,14 +316,18 @@ def test_contenders_stand_in_order_and_say_who_they_are() -> None:
     lock = Lock(first, "stock")
     held = lock.acquire()
     seen: list[Any] = []
+
+    # Read the queue while the second client waits in it.
     second.while_waiting.append(lambda: seen.append(lock.contenders()))
     with pytest.raises(LockTimeout):
         Lock(second, "stock", timeout=1).acquire()
+
     holder, waiter = seen[0]
     assert [holder.position, waiter.position] == [0, 1]
     assert holder.key == held.key
     assert holder.create_revision == held.fence
     assert holder.lease == held.lease
+
     assert holder.owner.pid == os.getpid()
     assert holder.owner.task == threading.current_thread().name
     assert holder.owner.since > 1_600_000_000
@@ -295,6 +337,7 @@ def test_contenders_stand_in_order_and_say_who_they_are() -> None:
 def test_the_stored_owner_is_json() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
+
     stored = sandbox.server.range(Get(held.key)).items[0].value
     assert set(json.loads(stored)) == {"host", "pid", "task", "since", "client"}
 
@@ -313,8 +356,10 @@ def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPat
         raise Unavailable(REFUSED)
 
     monkeypatch.setattr(client, "_do", refuse)
+
     with pytest.raises(CallTimeout) as caught:
         Lock(client, "stock", timeout=2).acquire()
+
     assert str(caught.value) == f"'stock' was not acquired in time: {REFUSED}"
 
 
@@ -323,8 +368,10 @@ def test_the_holder_is_named(timeout: float) -> None:
     sandbox = Sandbox()
     holder = sandbox.client()
     waiter = sandbox.client()
+
     with Lock(holder, "stock"), pytest.raises(LockTimeout) as caught:
         Lock(waiter, "stock", timeout=timeout).acquire()
+
     late = caught.value
     assert late.name == "stock"
     assert late.host == socket.gethostname()
@@ -340,9 +387,13 @@ def test_the_holder_is_named(timeout: float) -> None:
 def test_a_holder_that_says_nothing_useful_is_not_named(value: bytes) -> None:
     sandbox = Sandbox()
     sandbox.server.grant(0x1234, 10)
+
+    # A holder that another program has created.
     sandbox.server.txn(Txn(then=(Put(b"stock/1234", value, lease=0x1234),)))
+
     with pytest.raises(LockTimeout, match=r"^'stock' was not acquired in time$") as caught:
         Lock(sandbox.client(), "stock", timeout=0).acquire()
+
     assert not caught.value.holder
 
 
@@ -361,6 +412,8 @@ def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkey
 @pytest.mark.parametrize(("failures", "error"), [(11, LockTimeout), (100, CallTimeout)])
 def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failures: int, error: type) -> None:
     client = Sandbox().client()
+
+    # Each failure costs a pause of 0.1 s. After 11 the server responds again, and after 100 it is too late.
     client.failures = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
     with pytest.raises(error):
         Lock(client, "stock", timeout=1.05).acquire()

@@ -28,6 +28,7 @@ KINDS: dict[str, Callable[..., Any]] = {
 
 
 def sleep(client: DirectBackend, seconds: float) -> None:
+    """Advance the simulated clock while the client's background work runs."""
     run_blocking(client.sleep(until=client.now() + seconds))
 
 
@@ -37,10 +38,13 @@ def test_the_lock_is_lost_and_freed_unless_it_is_extended(kind: str) -> None:
     lock = KINDS[kind](client, "stock", max_hold="20s", label="task 7")
     held = lock.acquire()
     assert lock.holder().owner.label == "task 7"
+
+    # An extension after 19 s allows another 20 s.
     sleep(client, 19)
     held.extend()
     sleep(client, 19)
     held.check()
+
     sleep(client, 2)
     assert held.lost
     assert client.sandbox.server.keys(b"") == []
@@ -53,8 +57,11 @@ def test_nested_acquisitions_share_one_timer() -> None:
     client = Sandbox().client()
     lock = RLock(client, "stock", max_hold=20)
     outer = lock.acquire()
+
     sleep(client, 15)
     inner = lock.acquire()
+
+    # 21 s have passed since the outer acquisition, though only 6 s since the inner one.
     sleep(client, 6)
     assert outer.cause == "overdue"
     assert inner.cause == "overdue"

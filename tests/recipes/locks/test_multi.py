@@ -25,13 +25,16 @@ def test_all_of_them_are_held_and_released() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     other = sandbox.client()
+
     with Locks(client, "b", "a") as held:
         assert list(held.fences) == ["a", "b"]
         assert sorted(held.keys.values()) == keys(sandbox)
         assert held.fence == held.fences["b"] > held.fences["a"]
+
         assert Lock(other, "a").acquire(blocking=False) is False
         assert Lock(other, "b").acquire(blocking=False) is False
         assert 9 < held.remaining() <= 10
+
     assert keys(sandbox) == []
     assert held.state is LeaseState.RELEASED
     with pytest.raises(NotOwner):
@@ -40,6 +43,7 @@ def test_all_of_them_are_held_and_released() -> None:
 
 def test_a_caller_that_does_not_wait_writes_nothing_if_one_is_held() -> None:
     sandbox = Sandbox()
+
     with Lock(sandbox.client(), "b") as held:
         assert Locks(sandbox.client(), "a", "b").acquire(blocking=False) is False
         assert sandbox.server.machine.revision == held.fence
@@ -50,6 +54,7 @@ def test_names_are_merged_and_ordered() -> None:
     lock = Locks(sandbox.client(), "c", b"a", "c", "b")
     assert lock.name == "a, b, c"
     assert repr(lock) == "<Locks 'a, b, c' ttl=10>"
+
     with lock as held:
         assert len(keys(sandbox)) == 3
         assert list(held.fences.values()) == sorted(held.fences.values()), "taken in this order"
@@ -59,8 +64,10 @@ def test_none_is_kept_when_one_is_not_won() -> None:
     sandbox = Sandbox()
     busy = Lock(sandbox.client(), "b").acquire()
     client = sandbox.client()
+
     assert Locks(client, "a", "b", "c").acquire(blocking=False) is False
     assert keys(sandbox) == [busy.key]
+
     before = sandbox.clock.now()
     with pytest.raises(LockTimeout):
         Locks(client, "a", "b", timeout=3).acquire()
@@ -72,10 +79,12 @@ def test_requests() -> None:
     client = Sandbox().client()
     one = Locks(client, "a")
     three = Locks(client, "a", "b", "c")
-    one.acquire().release()
+    one.acquire().release()  # the first acquisition also gets a lease
+
     client.requests.clear()
     one.acquire().release()
     assert len(client.requests) == 2
+
     client.requests.clear()
     three.acquire().release()
     # One creation per name, one read of all of them, and one deletion.
@@ -86,9 +95,11 @@ def test_a_write_is_refused_once_one_of_them_is_gone() -> None:
     sandbox = Sandbox()
     held = Locks(sandbox.client(), "a", "b").acquire()
     held.put("k", "1")
+
     sandbox.server.txn(Txn(then=(Delete(held.keys["a"]),)))
     with pytest.raises(LockLost):
         held.put("k", "2")
+
     assert sandbox.server.range(Get(b"k")).items[0].value == b"1"
     assert held.state is LeaseState.LOST
 
@@ -102,6 +113,7 @@ def test_a_name_that_is_lost_while_the_next_is_waited_for_is_taken_again() -> No
         (key,) = sandbox.server.keys(b"a/")
         sandbox.server.txn(Txn(then=(Delete(key),)))
 
+    # While the client waits for "b", its key of "a" is deleted, and then "b" is released.
     client.while_waiting += [delete_first, lambda: busy.release()]
     with Locks(client, "a", "b") as held:
         assert sorted(held.keys.values()) == keys(sandbox)
@@ -113,9 +125,10 @@ def test_an_abandoned_block_releases_all_locks() -> None:
     client = sandbox.client()
     held = Locks(client, "a", "b").__enter__()
     assert len(keys(sandbox)) == 2
+
     del held
     gc.collect()
-    client.keep()
+    client.keep()  # runs the client's background work, which deletes the keys
     assert keys(sandbox) == []
 
 
@@ -132,17 +145,27 @@ def test_read_and_write_take_the_sides_of_read_write_locks() -> None:
     client = Sandbox().client()
 
     def is_free(lock: Any) -> bool:
-        return bool((held := lock.acquire(blocking=False)) and held.release())
+        """Return whether the lock can be acquired immediately, and release it again."""
+        held = lock.acquire(blocking=False)
+        return bool(held and held.release())
 
     with Locks(client, "c", read=["b", "a"], write=["b"]) as held:
         assert list(held.fences) == ["a", "b", "c"]
-        assert [
-            is_free(side) for name in "ab" for side in (RWLock(client, name).read(), RWLock(client, name).write())
-        ] == [True, False, False, False]
+
+        # "a" is locked for reading, and "b" for writing, because the write side wins.
+        assert is_free(RWLock(client, "a").read()) is True
+        assert is_free(RWLock(client, "a").write()) is False
+        assert is_free(RWLock(client, "b").read()) is False
+        assert is_free(RWLock(client, "b").write()) is False
+
+        # Plain locks are independent of read/write locks.
         assert is_free(Lock(client, "a")) is True
         assert is_free(Lock(client, "c")) is False
+
+        # An attempt that fails on "b" does not keep "0".
         assert not is_free(Locks(client, "0", read=["b"]))
         assert is_free(Lock(client, "0"))
+
     assert client.sandbox.server.keys(b"") == []
     with pytest.raises(UsageError, match="list of names"):
         Locks(client, read="ab")

@@ -16,8 +16,11 @@ def test_a_reader_waits_for_a_writer_that_waits() -> None:
     waiting = sandbox.client()
     late = RWLock(sandbox.client(), "stock")
     refused: list[object] = []
+
+    # While the writer waits, a late reader tries to enter, and then the first reader leaves.
     waiting.while_waiting += [lambda: refused.append(late.read().acquire(blocking=False)), lambda: reader.release()]
     writer = RWLock(waiting, "stock").write().acquire()
+
     assert refused == [False]
     assert writer.state is LeaseState.HELD
 
@@ -30,14 +33,18 @@ def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
 
 
 def test_contenders_report_their_mode_and_whether_they_hold() -> None:
+    # A queue of two readers, a writer and another reader.
     items = [
         KeyValue(b"coord/rwlocks/n/%s/1-%d" % (kind, at), b"", at, at, 1, 1)
         for at, kind in enumerate(b"r r w r".split(), 5)
     ]
+
     assert [(each.position, each.mode, each.holds) for each in rwlock_contenders(b"n", items)] == [
         (0, "read", True),
         (1, "read", True),
         (2, "write", False),
         (3, "read", False),
     ]
+
+    # Without the first two readers, the writer holds the lock.
     assert [each.holds for each in rwlock_contenders(b"n", items[2:])] == [True, False]

@@ -16,11 +16,13 @@ def places(sandbox: Sandbox) -> list[bytes]:
 def test_as_many_as_there_are_permits() -> None:
     sandbox = Sandbox()
     pool = Semaphore(sandbox.client(), "pool", 2)
+
     with pool as one, Semaphore(sandbox.client(), "pool", 2) as two:
         assert two.fence > one.fence
         assert pool.acquire(blocking=False) is False
         assert [each.holds for each in pool.contenders()] == [True, True]
         assert {each.mode for each in pool.contenders()} == {"permit"}
+
     assert sandbox.server.keys(b"") == []
     assert repr(one).startswith("<Permit 'pool' RELEASED")
 
@@ -29,10 +31,14 @@ def test_requests() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     pool = Semaphore(client, "pool", 2)
-    pool.acquire().release()
+    pool.acquire().release()  # the first acquisition also gets a lease
+
+    # A free permit takes one request.
     client.requests.clear()
     held = [pool.acquire(), pool.acquire()]
     assert len(client.requests) == 2
+
+    # A waiter gets its permit when the first holder releases.
     waiter = sandbox.client()
     Semaphore(waiter, "other", 1).acquire().release()
     waiter.requests.clear()
@@ -44,23 +50,24 @@ def test_requests() -> None:
 def test_waiting_for_a_second_permit_is_not_reported_as_a_deadlock(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
     pool = Semaphore(sandbox.client(), "pool", 2)
+
     with pool, Semaphore(sandbox.client(), "pool", 2):
         assert pool.acquire(timeout=4) is False
+
     assert not caplog.messages
 
 
 def test_each_caller_enters_within_its_own_limit() -> None:
     client = Sandbox().client()
+
+    # Three permits are taken. Callers with a limit of 5 still find two.
     with Semaphore(client, "pool", 3, weight=2), Semaphore(client, "pool", 3):
         assert Semaphore(client, "pool", 3).locked()
         assert not Semaphore(client, "pool", 5, weight=2).locked()
         assert Semaphore(client, "pool", 5, weight=3).acquire(blocking=False) is False
         with Semaphore(client, "pool", 5, weight=2):
-            assert [(each.holds, each.permits) for each in Semaphore(client, "pool", 1).contenders()] == [
-                (True, 2),
-                (True, 1),
-                (True, 2),
-            ]
+            contenders = Semaphore(client, "pool", 1).contenders()
+            assert [(entry.holds, entry.permits) for entry in contenders] == [(True, 2), (True, 1), (True, 2)]
 
 
 @pytest.mark.parametrize("limit", [5, 50])
@@ -73,8 +80,11 @@ def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
     sandbox = Sandbox()
     held = Semaphore(sandbox.client(), "pool", 2).acquire()
     waiter = sandbox.client()
+
+    # While the waiter waits for both permits, a later caller with a higher limit tries to enter.
     waiter.while_waiting.append(overtake)
     Semaphore(waiter, "pool", 2, weight=2).acquire().release()
+
     assert not waiter.while_waiting
 
 
@@ -88,6 +98,7 @@ def test_other_keys_count_for_nothing() -> None:
     sandbox = Sandbox()
     sandbox.server.put(b"coord/semaphores/pool/places/config", b"")
     pool = Semaphore(sandbox.client(), "pool", 1)
+
     with pool:
         assert pool.acquire(blocking=False) is False
         assert len(pool.contenders()) == 1

@@ -28,6 +28,7 @@ GROUP = b"coord/partitions/orders/"
 
 
 def moved(before: dict[int, str], after: dict[int, str]) -> int:
+    """Count the shards that had an owner and now have another one."""
     return sum(before.get(shard) not in (None, owner) for shard, owner in after.items())
 
 
@@ -38,19 +39,25 @@ def test_shares_are_equal_and_few_shards_move() -> None:
         members = [f"m{number}" for number in range(chance.randrange(1, 9))]
         owners = assign_shards(members, {}, shards)
         for _ in range(4):
+            # A member joins or leaves.
             if chance.random() < 0.5 or len(members) == 1:
                 members.append(f"m{len(members)}-{chance.random()}")
             else:
                 members.remove(chance.choice(members))
             after = assign_shards(members, owners, shards)
+
+            # The shares differ by at most one.
             counts = [Counter(after.values())[member] for member in members]
             assert sum(counts) == shards
             assert max(counts) - min(counts) <= 1
+
+            # Apart from the shards of members that left, only about the surplus of the others moves.
             has = Counter(owner for owner in owners.values() if owner in members)
             least = sum(max(0, count - shards // len(members)) for count in has.values()) - shards % len(members)
             gone = sum(owner not in members for owner in owners.values())
             assert max(0, least) <= moved(owners, after) - gone
             assert moved(owners, after) - gone <= max(0, least) + shards % len(members)
+
             assert assign_shards(list(reversed(members)), owners, shards) == after, (
                 "all members must compute the same assignment"
             )
@@ -71,6 +78,7 @@ class Member:
 
 
 def opened(sandbox: Sandbox, number: int, shards: int = 4, **options: Any) -> tuple[Partitioner, Member]:
+    """Join the group "orders" with a new client."""
     member = Member(sandbox, number)
     return Partitioner(member.client, "orders", shards, **options).__enter__(), member
 
@@ -101,10 +109,13 @@ async def test_releasing_a_shard_cancels_the_task_that_works_on_it() -> None:
 
     async with coord.aio.connect("memory://") as client, client.partitioner("orders", shards=2) as first:
         works = {asyncio.create_task(work(shard)): number for number, shard in first.owned.items()}
+
+        # A second member joins, so the first must give up one shard.
         async with client.partitioner("orders", shards=2), asyncio.timeout(60):
             (done,), _ = await asyncio.wait(works, return_when=asyncio.FIRST_COMPLETED)
             assert isinstance(done.exception(), ShardLost)
             assert works[done] not in first.owned
+
     await asyncio.gather(*works, return_exceptions=True)
 
 
@@ -113,6 +124,7 @@ def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:
         dropped = client.partitioner("orders", shards=2).__enter__()
         assert len(dropped.owned) == 2
         del dropped
+
         with client.partitioner("orders", shards=2) as part:
             until(lambda: len(part.owned) == 2, "nobody works on the shards of the first one")
 
@@ -121,13 +133,18 @@ def test_shards_are_released_after_the_grace_period() -> None:
     sandbox = Sandbox()
     first, its = opened(sandbox, 1, on_release=lambda shards: None, grace=3)
     kept = first.owned[3]
+
+    # A second member joins. The first one's `on_release` has not run, so it keeps the shard for the grace period.
     second, _ = opened(sandbox, 2)
     catch_up(first)
     kept.check()
     assert 0 < kept.remaining() <= 3
+
     sandbox.clock.move_to(sandbox.clock.now() + 3)
     with pytest.raises(ShardLost):
         kept.check()
+
+    # The first member's background work deletes the keys.
     its.client.keep()
     catch_up(second)
     assert sorted(second.owned) == [2, 3]
@@ -137,9 +154,11 @@ def test_shards_are_released_after_the_grace_period() -> None:
 def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
     first, its = opened(sandbox, 1, on_release=lambda shards: 1 // 0)
+
     second, _ = opened(sandbox, 2)
     catch_up(first)
     its.release()
+
     assert "on_release of 'orders' failed" in caplog.text
     catch_up(second)
     assert len(second.owned) == 2
@@ -149,24 +168,30 @@ def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
     sandbox = Sandbox()
     part, _ = opened(sandbox, 1)
     shard = part.owned[1]
+
     sandbox.server.txn(Txn(then=(Delete(shard.key),)))
     changes = catch_up(part)
+
     assert [(change.gained, change.shard.number) for change in changes] == [(False, 1), (True, 1)]
     with pytest.raises(ShardLost, match="orders/1"):
         shard.check()
     assert not issubclass(ShardLost, LockLost)
+
     assert part.owned[1].fence > shard.fence
 
 
 def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
     reported: list[int] = []
+
+    # Three members use 4 shards, and one uses 6.
     old = [opened(sandbox, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
     old += [opened(sandbox, 2), opened(sandbox, 3)]
     new = [opened(sandbox, 4, shards=6)]
     parts = [part for part, _ in old + new]
 
     def owned() -> list[int]:
+        """Let all members process their events, and return how many shards each owns."""
         for part in parts * 3:
             catch_up(part)
         return [len(part.owned) for part in parts]
@@ -175,14 +200,19 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     old[0][1].release()  # it finishes work on the shards that move to others
     assert owned() == [2, 1, 1, 0]
     assert caplog.text.count("this one uses 6, and owns none") == 1
+
     close(parts.pop(2))
     assert owned() == [2, 2, 0], "the existing members must keep their shards"
+
+    # Once most members use 6 shards, the group switches.
     new += [opened(sandbox, 5, shards=6), opened(sandbox, 6, shards=6)]
     parts += [part for part, _ in new[1:]]
     assert owned() == [0, 0, 0, 0, 0], "the first one has not finished with its shards"
+
     old[0][1].release()
     assert reported == [2, 3, 0, 1]
     assert owned() == [0, 0, 2, 2, 2]
+
     for _ in range(2):
         close(parts.pop(0))
     assert owned() == [2, 2, 2]
@@ -193,6 +223,7 @@ def test_foreign_keys_are_ignored() -> None:
     sandbox.server.put(GROUP + b"members/x", b"?")
     sandbox.server.put(GROUP + b"shards/4/x/1-1", b"y")
     sandbox.server.put(GROUP + b"shards/4/1", b"y")
+
     part, _ = opened(sandbox, 1)
     assert sorted(part.owned) == [0, 1, 2, 3]
 
@@ -201,9 +232,11 @@ def test_changes() -> None:
     sandbox = Sandbox()
     part, _ = opened(sandbox, 1, shards=1)
     changes = part.changes()
+
     first = next(changes)
     assert first.gained is True
     assert first.shard.number == 0
+
     sandbox.server.txn(Txn(then=(Delete(first.shard.key),)))
     catch_up(part)
     assert [next(changes).gained, next(changes).gained] == [False, True]
@@ -212,6 +245,7 @@ def test_changes() -> None:
 def test_requests() -> None:
     sandbox = Sandbox()
     _, its = opened(sandbox, 1)
+
     # Two reads and a claim for each shard. The keeper puts the member's key.
     assert len(its.client.requests) == 2 + 4
 
@@ -235,9 +269,11 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
     first, _ = opened(sandbox, 1, shards=500)
     catch_up(first)
     assert len(plans) <= 2, "expected one plan for joining, and one for the member's own claims"
+
     second, _ = opened(sandbox, 2, shards=500)
     for part in (first, second, first, second):
         catch_up(part)
+
     assert len(first.owned) == 250
     assert len(second.owned) == 250
     assert len(plans) <= 10
@@ -248,11 +284,13 @@ def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.Mon
     part, its = opened(sandbox, 1)
     catch_up(part)
     taken = part.owned[1]
+
     sandbox.server.txn(Txn(then=(Delete(taken.key),)))
     arrive = its.client.hub.arrive
     news = iter(range(100))
 
     def one_more() -> None:
+        """Deliver another irrelevant event with every poll."""
         assert next(news, None) is not None, "the member keeps reading events instead of rebalancing"
         sandbox.server.put(GROUP + b"members/x", b"?")
         arrive()
@@ -260,6 +298,7 @@ def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.Mon
     monkeypatch.setattr(its.client.hub, "arrive", one_more)
     following: Any = part._following
     changes = run_blocking(following.follower.next(None))
+
     assert [(change.gained, change.shard.number) for change in changes] == [(False, 1), (True, 1)]
 
 
@@ -275,9 +314,11 @@ class Slow(Client):
 def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
     sandbox = Sandbox()
     began = sandbox.clock.now()
+
     part = Partitioner(Slow(sandbox, 1), "orders", 40, timeout=2).__enter__()
     assert sandbox.clock.now() - began < 2.2
     assert 15 <= len(part.owned) <= 20
+
     catch_up(part)
     assert sorted(part.owned) == list(range(40))
 
@@ -286,10 +327,13 @@ def test_long_series_of_claims_are_interrupted() -> None:
     sandbox = Sandbox()
     first, _ = opened(sandbox, 1, shards=40)
     second = Partitioner(Slow(sandbox, 2), "orders", 40).__enter__()
+
+    # The first member leaves, so the second has 40 shards to claim, at 0.1 s each.
     close(first)
     following: Any = second._following
     run_blocking(following.follower.next(None))
     assert 5 <= len(second.owned) <= 15, "claiming must pause to check for new members"
+
     catch_up(second)
     assert len(second.owned) == 40
 
@@ -300,6 +344,7 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
     second, _ = opened(sandbox, 2)
     catch_up(first)
     catch_up(second)
+
     close(first)
     state = Shard.state
 
@@ -309,18 +354,23 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
         return shard.state
 
     monkeypatch.setattr(Shard, "state", property(looked_at))
+
+    # The first read is interrupted by the claims, and still returns the earlier state.
     assert sorted(second.owned) == [2, 3]
     assert sorted(second.owned) == [0, 1, 2, 3]
 
 
 def test_invalid_arguments() -> None:
     client = Client(Sandbox(), 1)
+
     for shards in (0, True, "4", 100_001):
         with pytest.raises(UsageError):
             Partitioner(client, "orders", shards)  # type: ignore[arg-type]  # that is the point
+
     for wrong in ({"name": ""}, {"name": b"x"}, {"grace": -1}, {"ttl": 0}):
         with pytest.raises(UsageError):
             Partitioner(client, **{"name": "orders", "shards": 4, **wrong})  # type: ignore[arg-type]  # as above
+
     part = Partitioner(client, "orders", 4)
     assert part.name == "orders"
     assert part.shards == 4

@@ -12,6 +12,7 @@ ROOT = b"coord/queues/mail/"
 
 
 def mail_queue(sandbox: Sandbox, *items: object, **options: Any) -> Queue:
+    """Return the queue "mail" of a new client, after enqueuing these items."""
     mail = Queue(sandbox.client(), "mail", ttl=600, **options)
     for item in items:
         mail.put(item)
@@ -19,6 +20,7 @@ def mail_queue(sandbox: Sandbox, *items: object, **options: Any) -> Queue:
 
 
 def drain(mail: Queue, limit: int = 1000) -> list[Any]:
+    """Take and acknowledge the jobs that are ready, and return their items."""
     items: list[Any] = []
     while len(items) < limit:
         try:

@@ -44,21 +44,28 @@ def test_a_model_restores_the_types(sandbox: Sandbox, item: Any) -> None:
 def test_put_refuses_what_would_not_arrive_unchanged(sandbox: Sandbox) -> None:
     with pytest.raises(UsageError, match="not a valid Mail: to: Input should be a valid string"):
         mail_queue(sandbox, {"to": 7}, model=Mail)
+
     with pytest.raises(UsageError, match="would arrive changed"):
         mail_queue(sandbox, Login(userName="alice", password=SecretStr("x")), model=Login)
+
     assert mail_queue(sandbox).empty()
 
 
 def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
+    # Another producer has enqueued an item that is not a valid Mail. The consumer skips it.
     newer = mail_queue(sandbox, {"to": ["secret"]})
     mail = Queue(sandbox.client(), "mail", model=Mail)
     mail.put(MAIL)
+
     with next(iter(mail)) as job:
         assert job.item == MAIL
+
     (failed,) = mail.delayed().jobs
     assert failed.attempts == 1
     assert "not a valid Mail" in failed.reason
     assert "not a valid Mail" in caplog.text
     assert "secret" not in caplog.text + failed.failures[0].traceback
+
+    # After the backoff, a consumer without the model still gets it.
     sandbox.clock.advance(2)
     assert drain(newer) == [{"to": ["secret"]}]

@@ -22,8 +22,10 @@ from tests.support.direct_backend import Sandbox
 
 def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "0", "1", backoff=0)
+
     with pytest.raises(KeyError), mail.take():
         raise KeyError
+
     with mail.take() as job:
         assert job.text == "0"
         assert job.value == b"0"
@@ -31,6 +33,8 @@ def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None
         assert job.priority == 100
         assert job.put_at > 0
         assert "MainThread" in job.producer
+
+    # The block has acknowledged the job, so nothing more can be done with it.
     for method in (job.ack, job.nack, job.extend):
         with pytest.raises(NotOwner):
             method()
@@ -38,8 +42,10 @@ def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None
 
 def test_a_delayed_nack_keeps_the_position(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, 0, 1, 2)
+
     mail.take().nack(delay=30)
     assert drain(mail, 1) == [1]
+
     sandbox.clock.advance(31)
     assert drain(mail) == [0, 2]
 
@@ -47,8 +53,10 @@ def test_a_delayed_nack_keeps_the_position(sandbox: Sandbox) -> None:
 def test_leaving_the_block_of_a_lost_job_raises(sandbox: Sandbox) -> None:
     client = sandbox.client()
     other = mail_queue(sandbox, "x")
+
     with pytest.raises(JobLost), Queue(client, "mail").take():
-        client.lose()
+        client.lose()  # the client's lease is lost
+
     assert other.qsize() == 1
     assert drain(other) == ["x"]
 
@@ -56,16 +64,20 @@ def test_leaving_the_block_of_a_lost_job_raises(sandbox: Sandbox) -> None:
 def test_the_visibility_timeout_can_be_extended(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x", visibility_timeout=5)
     job = mail.take()
+
     sandbox.clock.advance(4)
     job.extend()
     assert job.remaining() == 5
+
     job.extend("20s")
     assert job.remaining() == 20
+
     sandbox.clock.advance(21)
-    sandbox.clients[0].keep()
+    sandbox.clients[0].keep()  # runs the client's background work, which ends the hold
     assert job.lost.is_set()
     with pytest.raises(JobLost, match="overdue"):
         job.extend()
+
     assert drain(mail) == ["x"]
 
 
@@ -73,49 +85,62 @@ def test_the_visibility_timeout_can_be_extended(sandbox: Sandbox) -> None:
 def test_ack_and_nack_can_be_retried_after_an_unknown_outcome(sandbox: Sandbox, method: str) -> None:
     mail = mail_queue(sandbox, "x")
     settle = getattr(mail.take(), method)
+
+    # The write is applied, but its response is lost and the call's timeout passes.
     lose_responses(sandbox.clients[0], True, then=lambda: sandbox.clock.advance(6))
     with pytest.raises(OutcomeUnknown):
         settle()
+
     settle()
-    assert mail.depth().total == (method == "nack")
+    assert mail.depth().total == (method == "nack")  # only a nack leaves the job in the queue
 
 
 def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x")
     job = mail.take()
+
+    # The write never arrives, and the lease is revoked before the retry.
     lose_responses(sandbox.clients[0], False, then=lambda: sandbox.server.revoke(job.lease))
     with pytest.raises(JobLost):
         job.ack()
+
     assert drain(Queue(sandbox.client(), "mail")) == ["x"]
 
 
 def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "a", "b", max_attempts=1)
+
+    # Each job uses up its only attempt: one by a nack, and one by the loss of its consumer.
     mail.take().nack(delay=60, reason="no luck")
     job = mail.take()
     sandbox.server.revoke(job.lease)
     sandbox.clients[0].lose()
     assert drain(mail) == []
     mail.join(0)
+
     first, second = mail.dead()
     assert first.value == b"a"
     assert first.attempts == 1
     assert first.reason == "no luck"
     assert second.reason == "the consumer was lost"
+
     assert mail.revive(first.id) is True
     assert mail.discard(second.id) is True
     assert mail.revive(first.id) is False
     assert mail.discard(second.id) is False
+
     assert drain(mail) == ["a"]
     assert mail.dead() == []
 
 
 def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x", max_attempts=None)
+
     with mail.take() as job:
         with pytest.raises(UsageError):
             job.nack(retry=False, delay=1)
         job.nack(retry=False, reason="no such user")
+
     assert [(job.attempts, job.reason) for job in mail.dead()] == [(1, "no such user")]
 
 
@@ -123,18 +148,24 @@ def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
 def test_a_nack_without_retry_succeeds_only_if_the_job_is_dead(sandbox: Sandbox, applied: bool) -> None:
     mail = mail_queue(sandbox, "x")
     job = mail.take()
+
+    # The response is lost, and the lease is revoked before the retry.
     lose_responses(sandbox.clients[0], applied, then=lambda: sandbox.server.revoke(job.lease))
     with contextlib.nullcontext() if applied else pytest.raises(JobLost):
         job.nack(retry=False)
+
     assert len(mail.dead()) == applied
 
 
 def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox)
     ids = [*mail.put_many(["running", "orphaned", "waiting"]), mail.put("delayed", delay=60), "unknown"]
+
     with mail.take():
-        sandbox.server.revoke((orphan := Queue(sandbox.client(), "mail").take()).lease)
+        orphan = Queue(sandbox.client(), "mail").take()
+        sandbox.server.revoke(orphan.lease)
         assert [mail.discard(each) for each in ids] == [False, True, True, True, False]
+
     orphan.release()
     assert sandbox.server.keys(ROOT + b"jobs/") == []
     assert mail.depth().total == 0
@@ -145,6 +176,8 @@ def test_discard_of_a_dead_job_survives_a_lost_response(sandbox: Sandbox) -> Non
     job_id, _ = mail.put_many(["dead", "requeued"])
     mail.take().nack(retry=False)
     mail.take().nack(delay=0)
+
+    # The deletion is applied, but its response is lost.
     lose_responses(sandbox.clients[0], True)
     assert mail.discard(job_id)
 
@@ -154,6 +187,8 @@ def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: S
     other = mail_queue(sandbox)
     job_id = mail.put("x")
     other.take().nack(retry=False)
+
+    # The request never arrives. Before the retry, another client revives the job and completes it.
     lose_responses(sandbox.clients[0], False, then=lambda: (other.revive(job_id), drain(other)))
     with pytest.raises(OutcomeUnknown):
         mail.discard(job_id)
@@ -163,13 +198,17 @@ def test_discard_does_not_claim_a_job_that_may_have_run(sandbox: Sandbox) -> Non
     mail = mail_queue(sandbox)
     other = mail_queue(sandbox)
     job_id = mail.put("x")
+
+    # The request never arrives. Before the retry, another client completes the job.
     lose_responses(sandbox.clients[0], False, then=lambda: drain(other))
     with pytest.raises(OutcomeUnknown):
         mail.discard(job_id)
 
 
 def lose_consumer(sandbox: Sandbox, mail: Queue) -> None:
-    sandbox.server.revoke((job := mail.take(timeout=0)).lease)
+    """Take a job, and lose the lease under which it is held."""
+    job = mail.take(timeout=0)
+    sandbox.server.revoke(job.lease)
     sandbox.clients[0].lose()
     assert job.lost
 
@@ -177,8 +216,10 @@ def lose_consumer(sandbox: Sandbox, mail: Queue) -> None:
 def test_only_the_first_loss_of_a_consumer_skips_the_backoff(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x", backoff=100)
     mail.take().nack(delay=0)
-    lose_consumer(sandbox, mail)
-    lose_consumer(sandbox, mail)
+
+    lose_consumer(sandbox, mail)  # the job is ready again immediately
+    lose_consumer(sandbox, mail)  # now it is delayed
+
     assert drain(mail) == []
     assert 50 <= mail.delayed().jobs[0].due_at - time.time() < 100
 
@@ -187,18 +228,24 @@ def test_only_the_first_loss_of_a_consumer_skips_the_backoff(sandbox: Sandbox) -
 def test_a_unique_key_is_held_until_its_job_ends(sandbox: Sandbox, end: str) -> None:
     mail = mail_queue(sandbox, maxsize=1, max_attempts=2)
     first = mail.put("first", unique_key="a/b", delay=1)
+
+    # While the job is delayed, running or waiting, a put with its key returns its ID.
     assert mail.put("delayed", unique_key="a/b", timeout=0) == first
     sandbox.clock.advance(2)
     with mail.take() as job:
         assert mail.put("running", unique_key="a/b", dedup_key="unused") == first
         job.nack(delay=0)
     assert mail.put("waiting", unique_key="a/b", timeout=0) == first
+
     if end == "loss":
         lose_consumer(sandbox, mail)
     elif end in ("ack", "nack"):
         getattr(mail.take(), end)()
+    elif end == "purge":
+        assert mail.purge()
     else:
-        assert mail.purge() if end == "purge" else mail.discard(first)
+        assert mail.discard(first)
+
     assert drain(mail) == []
     assert sandbox.server.keys(ROOT + b"unique/") == []
 
@@ -209,12 +256,15 @@ def test_a_dead_job_needs_its_unique_key_to_be_revived(sandbox: Sandbox) -> None
     for item in ("first", "second"):
         ids.append(mail.put(item, unique_key="k"))
         mail.take().nack(retry=False)
+
+    # Both are dead. Once the first is revived, it holds the key.
     assert [mail.revive(each) for each in ids] == [True, False]
     assert mail.discard(ids[1])
     assert mail.put("third", unique_key="k") == ids[0]
 
 
 def fail(mail: Queue, error: BaseException) -> None:
+    """Take a job and raise `error` in its block."""
     with pytest.raises(type(error)), mail.take(timeout=0):
         raise error
 
@@ -234,9 +284,11 @@ def delays(sandbox: Sandbox, mail: Queue) -> list[float]:
 def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x")
     found = delays(sandbox, mail)
+
     limits = [min(3600, 2**n) for n in range(19)]
     assert all(limit / 2 <= delay <= limit for delay, limit in zip(found, limits, strict=True))
     assert len(set(found[-5:])) > 1, "no jitter"
+
     assert [job.attempts for job in mail.dead()] == [20]
 
 
@@ -265,9 +317,13 @@ def test_a_nack_backs_off_even_if_the_strategy_fails(sandbox: Sandbox, caplog: p
 )
 def test_only_three_interruptions_are_free(sandbox: Sandbox, interruption: BaseException) -> None:
     mail = mail_queue(sandbox, "first", "second", max_attempts=1)
+
+    # The fourth interruption counts as the only attempt of the first job.
     for _ in range(4):
         assert mail.dead() == []
         fail(mail, interruption)
+
+    # A group that also contains an ordinary error counts immediately.
     fail(mail, BaseExceptionGroup("", [KeyError(), interruption]))
     assert [(job.value, job.attempts) for job in mail.dead()] == [(b"first", 1), (b"second", 1)]
 
@@ -276,34 +332,46 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, max_attempts=4, backoff=0)
     job_id = mail.put("x")
     began = time.time()
+
+    # Four attempts fail with huge messages. After a revival, the consumer of the next attempt is lost.
     for attempt in range(4):
         fail(mail, ValueError(f"number {attempt + 1} " + "!" * 10**6))
     assert mail.revive(job_id)
-    sandbox.server.revoke((lost := mail.take()).lease)
+    lost = mail.take()
+    sandbox.server.revoke(lost.lease)
     sandbox.clients[0].lose()
     assert lost.lost
+
     with mail.take():
         info = mail.job(job_id)
     assert info is not None
+
     third, fourth, crash = info.failures
     assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
     assert fourth.attempt == 4
     assert crash.attempt == 1
     assert crash.error == "the consumer was lost"
+
     assert {(each.host, each.pid) for each in info.failures} == {(socket.gethostname(), os.getpid())}
     assert all(began - 0.01 <= each.at <= time.time() + 0.01 for each in info.failures)
     assert ", in fail\n" in fourth.traceback
     assert len(fourth.error + fourth.traceback) <= 4500
+
+    # The failures are deleted with the job.
     assert mail.job(job_id) is None
     assert sandbox.server.keys(ROOT + b"failures/") == []
 
 
 def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x", max_attempts=1)
+
+    # Each claim is applied, but its response is lost and the timeout passes.
     for _ in range(5):
         lose_responses(sandbox.clients[0], True, then=lambda: sandbox.clock.advance(3))
         with pytest.raises((QueueEmpty, CallTimeout)):
             mail.take(timeout=2)
+
+    # The job still has its only attempt, and can be interrupted for free.
     fail(mail, SystemExit())
     assert drain(mail) == ["x"]
 
@@ -315,6 +383,7 @@ def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(sandbox: Sandbo
     held_back = list[Txn]()
 
     async def delay_claim(request: Txn, *, deadline: float | None) -> Any:
+        """Hold back the first write until the timeout has passed."""
         if held_back or not request.writes:
             return await commit(request, deadline=deadline)
         held_back.append(request)
@@ -324,6 +393,7 @@ def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(sandbox: Sandbo
     client._commit = delay_claim  # type: ignore[method-assign]  # stands in for the network
     with pytest.raises((QueueEmpty, CallTimeout)):
         mail.take(timeout=2)
+
     assert not sandbox.server.txn(held_back[0]).succeeded
     assert drain(mail) == ["x"]
 
@@ -333,18 +403,23 @@ def test_an_interrupted_take_does_not_count_as_an_attempt(sandbox: Sandbox) -> N
         raise KeyboardInterrupt
 
     mail = mail_queue(sandbox, "x", max_attempts=1)
+
+    # The claim is applied, and the interrupt arrives instead of its response.
     lose_responses(sandbox.clients[0], True, then=interrupt)
     with pytest.raises(KeyboardInterrupt):
         mail.take()
+
     assert drain(mail) == ["x"]
 
 
 def test_a_job_that_is_never_acknowledged_is_requeued_with_a_warning(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x")
+
     with pytest.warns(RuntimeWarning, match="never acknowledged") as warnings:
         assert next(iter(mail)).text == "x"
     assert [warning.filename for warning in warnings] == [__file__]
-    sandbox.clients[0].keep()
+
+    sandbox.clients[0].keep()  # runs the client's background work, which requeues the job
     assert drain(mail) == ["x"]
 
 

@@ -27,6 +27,8 @@ async def result(call: Any) -> None:
 
 
 def handler(method: str = "check", error: type[BaseException] | None = None, **options: Any) -> Handler:
+    """Return a handler that calls one method of its job, and then raises `error`, if given."""
+
     async def handle(job: Any) -> None:
         await result(getattr(job, method)(**options))
         if error is not None:
@@ -36,6 +38,8 @@ def handler(method: str = "check", error: type[BaseException] | None = None, **o
 
 
 def refused(method: str) -> Handler:
+    """Return a handler whose ack or nack the server refuses, and which ignores that error."""
+
     async def handle(job: Any) -> None:
         with patch("coord.recipes.queue.job.settle", side_effect=SpaceExceeded("full")), suppress(SpaceExceeded):
             await result(getattr(job, method)())
@@ -72,6 +76,8 @@ CASES = {
 
 
 def in_worker(queue: coord.Queue, handle: Handler) -> None:
+    """Let a blocking worker handle one job."""
+
     def once(job: coord.Job) -> None:
         queue.pause()
         worker.abandon()
@@ -83,6 +89,8 @@ def in_worker(queue: coord.Queue, handle: Handler) -> None:
 
 
 async def in_async_worker(queue: coord.aio.Queue, handle: Handler) -> None:
+    """Let an asyncio worker handle one job."""
+
     async def once(job: coord.aio.Job) -> None:
         await queue.pause()
         worker.abandon()
@@ -94,6 +102,7 @@ async def in_async_worker(queue: coord.aio.Queue, handle: Handler) -> None:
 
 
 def in_block(queue: coord.Queue, handle: Handler) -> type[BaseException] | None:
+    """Handle one job in the block of `take()`, and return the type of the error that it raises."""
     queue.resume()
     try:
         with queue.take() as job:
@@ -104,6 +113,7 @@ def in_block(queue: coord.Queue, handle: Handler) -> type[BaseException] | None:
 
 
 async def in_async_block(queue: coord.aio.Queue, handle: Handler) -> type[BaseException] | None:
+    """Handle one job in the block of an asyncio `take()`, and return the type of the error that it raises."""
     await queue.resume()
     try:
         async with queue.take() as job:
@@ -133,7 +143,11 @@ def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: s
         async with coord.aio.connect(client.endpoints[0]) as own:
             return await consume(own.queue(queue.name, **options), case.handle)
 
-    raised = asyncio.run(in_asyncio()) if inspect.iscoroutinefunction(consume) else consume(queue, case.handle)
+    if inspect.iscoroutinefunction(consume):
+        raised = asyncio.run(in_asyncio())
+    else:
+        raised = consume(queue, case.handle)
+
     queue.pause()
     with pytest.raises(coord.errors.QueueEmpty):
         queue.take(timeout=0)  # requeues a job that has lost its consumer
@@ -142,8 +156,12 @@ def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: s
     job = queue.job(job_id)
     assert (job and (job.state.value, job.attempts, job.reason.partition(":")[0])) == expected
     assert raised is (case.raised if is_block else None)
+
     fates = ("will be retried", "is dead")
-    logged = [f"{each.levelname} {fate}" for each in caplog.records for fate in fates if fate in each.getMessage()]
+    logged = [
+        f"{record.levelname} {fate}" for record in caplog.records for fate in fates if fate in record.getMessage()
+    ]
     assert ", ".join(logged) == case.logged
+
     if not is_block and case.raised not in (None, JobLost):  # a worker has no caller to raise it to
         assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [case.raised]

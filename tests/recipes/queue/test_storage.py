@@ -11,6 +11,7 @@ from tests.support.direct_backend import Sandbox
 def test_foreign_keys_are_skipped(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
     for key in (b"ready/x", b"ready/64/1-x", b"later/x", b"later/0000000000000001-x", b"taken/job/x"):
         sandbox.server.put(ROOT + key, b"?")
+
     assert drain(mail_queue(sandbox, 0)) == [0]
     assert "taken/job/x" in caplog.text
 
@@ -19,5 +20,6 @@ def test_content_may_be_missing_or_lack_metadata(sandbox: Sandbox, caplog: pytes
     for job in (b"gone", b"plain"):
         sandbox.server.put(ROOT + b"ready/64/0000000000000001-" + job, b"")
     sandbox.server.put(ROOT + b"jobs/plain", b"[1]\nrest")
+
     assert drain(mail_queue(sandbox, "x")) == [b"[1]\nrest", "x"]
     assert "'gone'" in caplog.text

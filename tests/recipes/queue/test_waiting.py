@@ -15,6 +15,7 @@ from tests.support.direct_backend import Sandbox
 
 
 def compact(sandbox: Sandbox) -> None:
+    """Compact all earlier writes."""
     sandbox.server.put(b"unrelated", b"")
     sandbox.server.compact()
 
@@ -75,6 +76,7 @@ def test_ids_stay_unique_if_a_restore_repeats_revisions(sandbox: Sandbox) -> Non
     own._recent = (session, revision + 5, seen_at)
 
     ids = [mail.put(number) for number in range(10)]
+
     assert ids == sorted(set(ids))
 
 
@@ -98,6 +100,7 @@ def test_looking_for_a_job_survives_a_compaction(
     compactions = [compact, compact]
 
     async def read_after_compaction(request: Get, *, deadline: float | None) -> Any:
+        """Compact before each of the first two reads at a past revision."""
         if request.revision and compactions:
             compactions.pop()(sandbox)
         return await read(request, deadline=deadline)
@@ -116,6 +119,7 @@ def test_an_ack_does_not_guess_whether_a_cancellation_has_won(sandbox: Sandbox) 
         other.cancel(other.put("another"))
         compact(sandbox)
 
+    # The ack is applied, but its response is lost, and the history that could tell is compacted.
     job = mail.take()
     lose_responses(client, True, then=cancel_another_and_compact)
     with pytest.raises(OutcomeUnknown):
@@ -129,6 +133,7 @@ def test_an_ack_does_not_guess_whether_a_cancellation_has_won(sandbox: Sandbox) 
     assert isinstance(client.requests[-1], Txn)
     assert client.requests[-1].writes
 
+    # The ack never arrives, and the job is cancelled before the retry.
     job = mail.take()
     lose_responses(client, False, then=lambda: other.cancel(job.id))
     with pytest.raises(JobLost):

@@ -14,9 +14,12 @@ TTL = 10
 
 
 def registered(client: Any, *, ttl: Any = TTL, **facts: Any) -> Registration:
+    """Register an instance, by default at the address "a:1"."""
     timeout = facts.pop("timeout", DEFAULT)
-    return registration_of(client, new_instance("s", facts.pop("address", "a:1"), **facts), ttl, timeout=timeout)
+    address = facts.pop("address", "a:1")
+    return registration_of(client, new_instance("s", address, **facts), ttl, timeout=timeout)
 
 
 def leave(sandbox: Sandbox, name: str) -> None:
+    """Delete an instance's key directly from the store."""
     sandbox.server.txn(Txn(then=(Delete(service_prefix("s") + name.encode()),)))

@@ -37,8 +37,10 @@ class Client(DirectBackend):
 
 
 def register(sandbox: Sandbox, address: str, **facts: Any) -> Registration:
-    sandbox.clients.append(Client(sandbox, 50 + len(sandbox.clients)))
-    return registration_of(sandbox.clients[-1], new_instance("s", address, id=address[0], **facts), 10).settle()
+    """Register an instance of "s" with a new client. Its ID is the first letter of its address."""
+    client = Client(sandbox, 50 + len(sandbox.clients))
+    sandbox.clients.append(client)
+    return registration_of(client, new_instance("s", address, id=address[0], **facts), 10).settle()
 
 
 def addresses(view: Any) -> list[str]:
@@ -46,7 +48,7 @@ def addresses(view: Any) -> list[str]:
 
 
 def catches_up(view: Any) -> None:
-    """Return the state that the background task would see now."""
+    """Deliver the next events to the view, as its background task would."""
     following = view._following
     following.follower.move(view._client._backend)
     try:

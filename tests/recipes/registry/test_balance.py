@@ -17,6 +17,7 @@ from coord.recipes.registry.instance import Instance, new_instance
 
 
 def made(*weights: int, zones: Sequence[str] = ("",)) -> list[Instance]:
+    """Return one instance for each weight, with the IDs i0000, i0001 and so on."""
     return [
         new_instance("s", f"{number}:1", id=f"i{number:04}", weight=weight, zone=zones[number % len(zones)])
         for number, weight in enumerate(weights)
@@ -28,6 +29,7 @@ def balance(name: str, zone: str | None = None, seed: int = 1) -> Balance:
 
 
 def shares(how: Balance, among: Sequence[Instance], calls: int) -> list[float]:
+    """Return the fraction of the calls that each instance gets."""
     counts = Counter(how.choose(among, b"%d" % number, {}).id for number in range(calls))
     return [counts[each.id] / calls for each in among]
 
@@ -48,12 +50,15 @@ def test_round_robin_gives_each_instance_its_weight_in_every_round(heavy: list[i
     among = made(*heavy)
     how = balance("round_robin", seed=seed)
     for _ in range(3):
-        assert Counter(how.choose(among, None, {}) for _ in range(sum(heavy))) == dict(zip(among, heavy, strict=True))
+        chosen = Counter(how.choose(among, None, {}) for _ in range(sum(heavy)))
+        assert chosen == dict(zip(among, heavy, strict=True))
 
 
 def test_round_robin_spreads_the_turns_of_an_instance() -> None:
     among = made(50, 50, 1)
     how = balance("round_robin")
+
+    # The last digit of each chosen ID. Neither heavy instance is chosen twice in a row.
     turns = "".join(how.choose(among, None, {}).id[-1] for _ in range(300))
     assert "00" not in turns
     assert "11" not in turns
@@ -88,7 +93,10 @@ def test_least_loaded_shares_among_equal_instances() -> None:
 def test_least_loaded_is_optimal(heavy: list[int], data: Any) -> None:
     among = made(*heavy)
     load = {each.key: data.draw(st.integers(0, 9)) for each in among}
+
     chosen = balance("least_loaded").choose(among, None, {key: range(calls) for key, calls in load.items()})
+
+    # No instance would have less load per weight with one more call.
     assert all((load[chosen.key] + 1) / chosen.weight <= (load[each.key] + 1) / each.weight for each in among)
 
 
@@ -96,6 +104,7 @@ def test_least_loaded_is_optimal(heavy: list[int], data: Any) -> None:
 
 
 def owners(among: Sequence[Instance], keys: int = 200) -> dict[int, str]:
+    """Return the ID of the instance that each key sticks to."""
     how = balance("sticky")
     return {key: how.choose(among, b"%d" % key, {}).id for key in range(keys)}
 
@@ -106,9 +115,12 @@ def test_sticky_only_moves_the_keys_of_a_lost_instance(heavy: list[int], which: 
     leaves = among[which % len(among)]
     rest = [each for each in among if each is not leaves]
     chance.shuffle(rest)
+
     before = owners(among)
     after = owners(rest)
-    assert {key for key in before if before[key] != after[key]} == {key for key in before if before[key] == leaves.id}
+
+    moved = {key for key in before if before[key] != after[key]}
+    assert moved == {key for key in before if before[key] == leaves.id}
 
 
 def test_sticky_only_moves_keys_to_a_heavier_instance() -> None:
@@ -144,6 +156,7 @@ def test_zone_first_uses_other_zones_while_its_own_is_empty() -> None:
     how = balance("zone_first", "b")
     elsewhere = made(*[1] * 4, zones=("a", "c"))
     assert {how.choose(elsewhere, None, {}).zone for _ in range(100)} == {"a", "c"}
+
     back = [*elsewhere, new_instance("s", "x", zone="b", id="z")]
     assert {how.choose(back, None, {}).zone for _ in range(100)} == {"b"}
 

@@ -13,6 +13,7 @@ from tests.support.waiting import PATIENCE
 
 
 def run_for(seconds: int, *clients: Any) -> None:
+    """Advance the clock by single seconds, running the background work of each client."""
     for _ in range(seconds):
         clients[0].sandbox.clock.advance(1)
         for client in clients:
@@ -20,12 +21,14 @@ def run_for(seconds: int, *clients: Any) -> None:
 
 
 def register(client: Any, port: int, *, shared: bool = False) -> coord.Registration:
+    """Register an instance that always has the ID "one"."""
     registration = coord.Registration(client, "orders", f"127.0.0.1:{port}", id="one")
     registration._shared = shared  # as `serving` does
     return registration.open()
 
 
 def warned_ids(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the ID in each warning about a shared ID."""
     log_queue.flush(PATIENCE)
     return [vars(each)["coord_id"] for each in caplog.records if "shares the id" in each.getMessage()]
 
@@ -35,13 +38,17 @@ def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCap
     clients = [sandbox.client() for _ in range(3)]
     *_, last = [register(client, port) for port, client in enumerate(clients, 1)]
     read = coord.ops.Txn(then=(coord.ops.Get(last.instance.key),))
+
     run_for(12, *clients)
     stored = sandbox.server.txn(read).range(0).items[0]
     assert warned_ids(caplog) == ["one"] * 3
     assert b"127.0.0.1:3" in stored.value
+
+    # They neither warn again nor overwrite each other.
     run_for(60, *clients)
     assert warned_ids(caplog) == ["one"] * 3
     assert sandbox.server.txn(read).range(0).first == stored
+
     last.close()
     assert sandbox.server.txn(read).range(0).first is None
 
@@ -52,10 +59,12 @@ def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pyte
     restarted = sandbox.client()
     register(dead, 1)
     dead.reachable = False
+
     registration = register(restarted, 1)
     run_for(30, restarted)
     registration.update(weight=2)
     run_for(30, restarted)
+
     assert warned_ids(caplog) == []
 
 
@@ -65,7 +74,9 @@ def test_a_worker_that_hands_over_to_its_successor_does_not_warn(caplog: pytest.
     new = sandbox.client()
     leaving = register(old, 1, shared=True)
     register(new, 1, shared=True)
+
     run_for(7, old, new)  # the key is read once
     leaving.close()
     run_for(30, old, new)
+
     assert warned_ids(caplog) == []

@@ -14,7 +14,9 @@ def test_each_ejection_is_longer_up_to_a_limit() -> None:
     ejections = Ejections(first=5, longest=18)
     now = 0.0
     lengths = []
+
     for _ in range(5):
+        # The instance fails again as soon as each ejection ends.
         ejections.failed(b"a", now)
         assert ejections.ejected(MANY, now) == {b"a"}
         back = ejections.next_end(now)
@@ -22,6 +24,7 @@ def test_each_ejection_is_longer_up_to_a_limit() -> None:
         assert ejections.ejected(MANY, back) == set()
         lengths.append(back - now)
         now = back
+
     assert lengths == [5, 10, 18, 18, 18]
     assert ejections.next_end(now) == float("inf")
 
@@ -36,9 +39,12 @@ def test_failures_during_an_ejection_do_not_count() -> None:
 def test_ejections_are_forgotten_after_a_while() -> None:
     late = Ejections(first=5)
     soon = Ejections(first=5)
+
+    # The ejection ends at 5 s. A failure at 14.5 s doubles the next one, and a failure at 15 s does not.
     for ejections, again in ((soon, 14.5), (late, 15.0)):
         ejections.failed(b"a", 0)
         ejections.failed(b"a", again)
+
     assert soon.next_end(15) - 14.5 == 10
     assert late.next_end(15) - 15 == 5
 
@@ -55,6 +61,7 @@ def test_the_longest_ejections_are_kept_if_all_fail() -> None:
     ejections = Ejections(first=5)
     for number, key in enumerate(MANY):
         ejections.failed(key, number)
+
     assert ejections.ejected(MANY, 4) == {b"c", b"d"}
 
 
@@ -62,11 +69,14 @@ def test_the_longest_ejections_are_kept_if_all_fail() -> None:
 def test_at_most_half_are_ejected_and_never_forever(failures: list[tuple[bytes, float]], there: set[bytes]) -> None:
     ejections = Ejections(first=5, longest=60)
     now = 0.0
+
     for key, later in failures:
         now += later
         ejections.failed(key, now)
+
         out = ejections.ejected(there, now)
         assert out <= there
         assert len(out) <= len(there) // 2
         assert now < ejections.next_end(now) <= now + 60
+
     assert ejections.ejected(there, now + 60) == set()

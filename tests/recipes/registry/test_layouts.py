@@ -18,10 +18,12 @@ from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 
 def go(address: str = "a:1", **facts: Any) -> Instance:
+    """Return an instance of "orders" in Go's layout."""
     return new_instance("orders", address, layout="go", **facts)
 
 
 def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
+    """Parse a stored value in Go's layout."""
     value = value.encode() if isinstance(value, str) else value
     return parse_instance(KeyValue(key, value, 7, 7, 1, 0), "orders", "go")
 
@@ -166,7 +168,7 @@ class Client(DirectBackend):
 
     @property
     def stored(self) -> list[str]:
-        self.keep()
+        self.keep()  # writes what is pending
         return [each.address for each in run_blocking(async_instances(self, "orders", layout="go", timeout=5.0))]
 
 
@@ -174,30 +176,42 @@ def test_closing_stores_no_leaving_state() -> None:
     client = Client()
     seen: list[bytes] = []
     client.sandbox.server.listeners.append(lambda _, events: seen.extend(event.item.value for event in events))
+
     with registration_of(client, go(), 10).settle() as made:
         assert client.stored == ["a:1"]
+
         with pytest.raises(UsageError):
             made.update(weight=3)
+
         made.update(address="b:1")
         assert client.stored == ["b:1"]
+
     assert client.stored == []
+
+    # Two values and the deletion, with no "leaving" state in between.
     assert seen == [go()._encode(), go("b:1")._encode(), b""]
 
 
 def test_an_unhealthy_instance_is_not_stored() -> None:
     client = Client()
     made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+
+    # It is unhealthy until its first check has passed.
     assert client.stored == []
     assert made.update(address="b:1").address == "b:1"
     assert client.stored == []
+
     made._set_healthy(True)
     made.settle()
     assert client.stored == ["b:1"]
+
     made._set_healthy(False)
     assert client.stored == []
     made.settle()
+
     made._set_healthy(True)
     assert client.stored == ["b:1"]
+
     made.close()
     made._set_healthy(True)
     assert client.stored == []
@@ -209,10 +223,14 @@ def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
     """The awaited declaration is withdrawn although nothing was closed."""
     client = Client()
     made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+
+    # The write cannot succeed, and the instance becomes unhealthy while `settle` waits for it.
     client.reachable = False
     made._set_healthy(True)
     client.while_waiting.append(lambda: made._set_healthy(False))
     made.settle()
+
+    # Closing during the wait is an error, in contrast.
     client.while_waiting.append(made.close)
     made._set_healthy(True)
     with pytest.raises(ClosedError):
@@ -222,10 +240,14 @@ def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
 def test_an_id_that_was_registered_again_meanwhile(caplog: pytest.LogCaptureFixture) -> None:
     client = Client()
     made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+
+    # While the first registration is unhealthy and not stored, a second one takes its ID.
     other = registration_of(client, go(metadata={"v": "other"}), 10).settle()
     made._set_healthy(True)
     assert "could not be registered again" in caplog.text
+
     made.close()
     assert client.stored == ["a:1"]
+
     other.close()
     assert client.stored == []

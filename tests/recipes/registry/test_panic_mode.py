@@ -34,18 +34,21 @@ class Service:
         return new_instance("s", "x", id=f"i{number}", state=state)
 
     def joins(self, number: int, state: str = "up") -> None:
+        """Store an instance, as its registration would."""
         self.revision += 1
         made = self._instance(number, state)
         item = KeyValue(made.key, made._encode(), create_revision=self.revision)
         self.roster.apply([WatchEvent(EventKind.PUT, item)], self.revision)
 
     def vanishes(self, *numbers: int) -> None:
+        """Delete instances without a "leaving" state, as when their leases expire."""
         for number in numbers:
             self.revision += 1
             gone = KeyValue(self._instance(number, "up").key)
             self.roster.apply([WatchEvent(EventKind.DELETE, gone)], self.revision)
 
     def closes(self, *numbers: int) -> None:
+        """Deregister instances in an orderly way."""
         for number in numbers:
             self.joins(number, LEAVING)
             self.vanishes(number)
@@ -63,13 +66,18 @@ def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) ->
     service = Service(5)
     service.vanishes(0, 1)
     assert service.retained == [], "losing two of five instances must not start panic mode"
+
+    # The third loss within the window of 15 s exceeds the threshold.
     service.now = 14
     service.vanishes(2)
     assert service.retained == ["i0", "i1", "i2"]
     assert service.there == ["i3", "i4"], "retained instances must not be listed as registered"
     assert "3 of 5 instances vanished" in caplog.text
+
     service.vanishes(3)
     assert service.retained == ["i0", "i1", "i2", "i3"]
+
+    # They are retained for 60 s.
     service.now = 14 + 59.9
     assert len(service.retained) == 4
     service.now = 14 + 60
@@ -82,6 +90,7 @@ def test_instances_that_come_back_are_not_retained() -> None:
     service.vanishes(0, 1, 2, 3, 4)
     service.joins(0)
     assert service.retained == ["i1", "i2", "i3", "i4"]
+
     service.joins(1)
     service.joins(7)
     assert service.retained == [], "panic mode must end once any three of five instances are registered"
@@ -91,24 +100,29 @@ def test_closed_instances_are_never_retained() -> None:
     service = Service(6)
     service.closes(0, 1, 2, 3, 4)
     assert service.retained == []
+
     other = Service(6)
     other.vanishes(0, 1, 2, 3)
     other.closes(4)
     assert other.retained == ["i0", "i1", "i2", "i3"]
+
     other.joins(1, LEAVING)
     assert other.retained == ["i0", "i2", "i3"], "a leaving instance must not be retained"
 
 
 def test_instances_that_vanish_slowly_are_not_retained() -> None:
     service = Service(6)
+
+    # At most two instances vanish within any window of 15 s.
     for number in range(6):
         service.vanishes(number)
         service.now += 8
+
     assert service.retained == []
 
 
 def test_a_minimum_number_must_vanish() -> None:
-    service = Service(2)
+    service = Service(2)  # fewer than the minimum of 3
     service.vanishes(0, 1)
     assert service.retained == []
 
@@ -137,9 +151,11 @@ def test_closing_stores_a_leaving_state_before_the_deletion() -> None:
     client = client_of(sandbox)
     reported: list[tuple[EventKind, bytes]] = []
     sandbox.server.listeners.append(lambda _, events: reported.extend((each.kind, each.item.value) for each in events))
+
     registration = registered(client)
     registration.settle()
     registration.close()
+
     alive = registration.instance
     leaves = replace(alive, state=LEAVING)
     assert reported == [(EventKind.PUT, alive._encode()), (EventKind.PUT, leaves._encode()), (EventKind.DELETE, b"")]

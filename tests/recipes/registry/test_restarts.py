@@ -14,11 +14,13 @@ from tests.support.direct_backend import Sandbox, registration_of
 
 
 def store(sandbox: Sandbox, name: str, address: str, **facts: Any) -> None:
+    """Write an instance directly to the store."""
     instance = new_instance("s", address, id=name, **facts)
     sandbox.server.put(instance.key, instance._encode())
 
 
 def picked(view: View) -> set[str]:
+    """Let the view receive its events, and return the IDs that it picks."""
     for _ in range(3):
         catches_up(view)
     try:
@@ -31,13 +33,17 @@ def test_the_newest_registration_decides_for_its_address() -> None:
     sandbox = Sandbox()
     store(sandbox, "old", "a:1", metadata={"v": "1"})
     with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", tags={"v": "1"}) as tagged:
+        # A newer instance at the same address hides the old one, even while it is unhealthy.
         store(sandbox, "new", "a:1", state=UNHEALTHY)
         assert picked(view) == picked(tagged) == set()
         assert [(each.id, each.available) for each in view.instances] == [("old", False), ("new", False)]
+
+        # An update does not make the old one newer.
         store(sandbox, "new", "a:1")
         store(sandbox, "old", "a:1", metadata={"v": "1"}, weight=2)
         assert picked(view) == {"new"}
         assert picked(tagged) == set()
+
         store(sandbox, "new", "a:1", state=LEAVING)
         assert picked(view) == picked(tagged) == {"old"}
 
@@ -47,8 +53,10 @@ def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
     for name in "abc":
         store(sandbox, name, f"{name}:1")
     with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", panic_threshold=0.5) as panicking:
+        # All keys vanish, and a new instance takes the address of "a".
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         store(sandbox, "new", "a:1", state=UNHEALTHY)
+
         assert picked(view) == set()
         assert picked(panicking) == {"b", "c"}
 
@@ -57,9 +65,11 @@ def test_instances_whose_clients_shut_down_have_deregistered() -> None:
     sandbox = Sandbox()
     registrations = [register(sandbox, f"{name}:1") for name in "abc"]
     with View(Client(sandbox), "s", panic_threshold=0.5) as view:
+        # The clients shut down without closing their registrations.
         for client in sandbox.clients:
             client.keeper.close(client.now() + 1)
             client.keep()
+
         assert picked(view) == set()
         assert view.instances == ()
     assert not any(each.closed for each in registrations)
@@ -69,13 +79,19 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
     sandbox = Sandbox()
     for name, ttl in (("a", 10), ("b", 10), ("c", 10), ("d", 30)):
         registration_of(Client(sandbox, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
+
     with View(client := Client(sandbox), "s") as view:
+        # The store loses its data.
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         client.cluster_reset_at = client.now()
         assert picked(view) == set("abcd")
+
+        # "a" registers again, and another instance takes the address of "b".
         store(sandbox, "a", "a:1")
         store(sandbox, "x", "b:1", state=UNHEALTHY)
         assert picked(view) == set("acd")
+
+        # The TTL of "c" passes, and then that of "d".
         sandbox.clock.advance(10)
         assert picked(view) == set("ad")
         sandbox.clock.advance(20)
@@ -85,8 +101,11 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
 
 def test_defaults_fit_the_other_arguments() -> None:
     sandbox = Sandbox()
+
+    # The default check timeout fits into a short period.
     Registration(Client(sandbox), "s", "a:1", check=bool, check_every=2).close()
+
     store(sandbox, "near", "a:1", zone="z")
     store(sandbox, "far", "b:1")
-    with View(Client(sandbox), "s", zone="z") as view:
+    with View(Client(sandbox), "s", zone="z") as view:  # a zone selects the strategy "zone_first"
         assert picked(view) == {"near"}

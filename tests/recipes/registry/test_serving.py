@@ -24,6 +24,7 @@ from tests.support.waiting import PATIENCE, until
 
 
 def listen_on(monkeypatch, *addresses):
+    """Make this process appear to listen on these addresses."""
     monkeypatch.setattr(system, "listeners", lambda: [system.Listener(each, False, "") for each in addresses])
 
 
@@ -49,6 +50,7 @@ def port(monkeypatch):
 def test_the_address(port, monkeypatch, given, environment, address):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.setenv(name, environment.get(name, ""))
+
     served = listening.served_address(given)
     assert served is not None
     assert listening.reachable_address(served, given, ()) == address
@@ -57,6 +59,7 @@ def test_the_address(port, monkeypatch, given, environment, address):
 def test_a_named_port_is_awaited_and_gives_the_host(monkeypatch):
     listen_on(monkeypatch, ("0.0.0.0", 9464))
     assert listening.served_address(":80") is None
+
     listen_on(monkeypatch, ("0.0.0.0", 9464), ("127.0.0.1", 80), ("192.168.0.7", 80))
     assert listening.served_address(":80") == "192.168.0.7:80"
 
@@ -90,6 +93,8 @@ def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, 
     listen_on(monkeypatch, ("127.0.0.1", 9464))
     with coord.serving("detected", drain=0), coord.serving("named", "127.0.0.1:80", drain=0):
         until(lambda: coord_client.instances("detected") and coord_client.instances("named"), "both are registered")
+
+        # With a second port, the detected one is ambiguous.
         listen_on(monkeypatch, ("127.0.0.1", 9464), ("127.0.0.1", 80))
         until(lambda: "several ports (80, 9464)" in caplog.text, "the error is logged")
         assert not coord_client.instances("detected")
@@ -105,6 +110,7 @@ def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(por
     ):
         places: list[Any] = [(one, layout) for layout in ("coord", "go", "traefik", "skydns")]
         places += [(other_namespace, "coord"), (other_cluster, "coord")]
+
         for client, layout in places:
             stack.enter_context(client.serving("orders", "127.0.0.1:80", layout=layout, drain=0))
             until(partial(client.instances, "orders", layout=layout), f"{client} has it in the {layout} layout")
@@ -115,8 +121,11 @@ def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(
     with coord.connect("memory://") as one, coord.connect([one.endpoints[0], "127.0.0.1:1"]) as other:
         old = one.serving("orders", "127.0.0.1:80", ttl=600).open()
         until(lambda: one.instances("orders"), "the old worker has registered")
+
+        # A new worker takes over, with another list of endpoints for the same cluster.
         with other.serving("orders", "127.0.0.1:80", zone="new", ttl=600):
             until(lambda: one.instances("orders")[0].zone == "new", "the new worker has registered")
+
             key = one.instances("orders")[0].key
             stored = one.get(key)
             old.close()
@@ -124,11 +133,14 @@ def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(
 
 
 def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coord_client):
+    # The process listens on port 81 for the first four lookups, and then on port 80.
     ports = iter([81] * 4)
     monkeypatch.setattr(system, "listeners", lambda: [system.Listener(("127.0.0.1", next(ports, 80)), False, "")])
     monkeypatch.setattr("coord.recipes._blocking.registry.serving.STARTUP_SECONDS", 0)
+
     with coord.serving("orders", ":80", drain=0):
         until(lambda: coord_client.instances("orders"), "it is registered")
+
     assert caplog.text.count("not listening on :80 (TCP ports of this process: 81)") == 1
 
 
@@ -136,9 +148,12 @@ def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coor
 def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
+
     all_sockets = system.listeners
     unrelated = system.listeners()
     monkeypatch.setattr(system, "listeners", lambda: [each for each in all_sockets() if each not in unrelated])
+
+    # A blocking socket belongs to a threaded server, and a non-blocking one to the event loop.
     with socket.create_server(("127.0.0.1", 0)):
         assert listening.async_served_address() is None
         with socket.create_server(("127.0.0.1", 0)) as server:
@@ -161,9 +176,12 @@ def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_cl
             address = f"127.0.0.1:{server.getsockname()[1]}"
             serving = coord.serving("orders", address, drain=0.2).open()
             until(lambda: [each.address for each in coord_client.instances("orders")] == [address], "it is registered")
+
+            # The server's own handler is held back during the drain.
             os.kill(os.getpid(), signal.SIGTERM)
             assert not ended.is_set()
             assert serving.leaving
+
             until(ended.is_set, "the server's handler is called")
             assert found == [()]
             serving.close()
@@ -194,6 +212,7 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
     monkeypatch.setattr(
         Registration, "_inherit_health", lambda *args: (run_blocking(inherit_slowly(*args)), inherit(*args))
     )
+
     options = {"drain": 0, "layout": layout, "check_every": 60, "check_timeout": 60}
     with (
         coord.connect("memory://") as one,
@@ -203,13 +222,17 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
     ):
         first.results.put(True)
         registered = view.pick(timeout=20)
+
+        # The second worker starts to check only once the first has left.
         with other.serving("orders", "127.0.0.1:80", check=second, **options):
             assert not second.called.wait(0.3)
             old.close()
             until(second.called.is_set, "the second worker checks")
+
             (stored,) = one.range(registered.key).items
             assert stored.create_revision == registered.revision, "the registration was deleted and created again"
             assert parse_instance(stored, "orders", layout) == registered
+
             second.results.put(False)
             until(lambda: not any(each.available for each in view.instances), "one failure is enough")
 
@@ -227,9 +250,11 @@ def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_availab
         until(lambda: one.instances("orders"), "it is registered")
         [registered] = one.instances("orders")
         lease = until(lambda: one.get(registered.key), "it is stored").lease
+
         with other.serving("orders", "127.0.0.1:80", check=second, **options):
             assert not second.called.wait(0.3)
             old.close()
+
             until(lambda: (item := one.get(registered.key)) and item.lease != lease, "the second worker has written")
             assert not one.instances("orders")[0].available
             second.results.put(True)
@@ -267,7 +292,7 @@ def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
     with (
         coord.connect("memory://") as crashed,
         coord.connect(crashed.endpoints[0]) as client,
-        crashed.register("orders", "127.0.0.1:80", id="1"),
+        crashed.register("orders", "127.0.0.1:80", id="1"),  # it is healthy, and its key is still there
         client.serving("orders", "127.0.0.1:80", id="1", drain=0, check=check, check_every=60, check_timeout=60),
     ):
         until(lambda: not client.instances("orders")[0].available, "it waits for its first check")

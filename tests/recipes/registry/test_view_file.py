@@ -21,6 +21,7 @@ DOWN = [Unavailable("no server")] * 30
 
 
 def saved(view: Any) -> None:
+    """Write the view's cache file now."""
     view._save(view._following)
 
 
@@ -38,15 +39,20 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
     sandbox = Sandbox()
     write(file, "a:1", "b:1", "c:1")
     assert oct(file.stat().st_mode & 0o777) == "0o600"
+
+    # Without a server, the view starts from the file.
     client = Client(sandbox)
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file) as view:
         assert addresses(view) == ["a:1", "b:1", "c:1"]
         assert view.stale is True
         assert view.in_panic_mode is False
+
         picked = view.pick()
         assert picked.metadata == {"v": picked.address}
         assert f"the server is unreachable; using {file}" in caplog.text
+
+        # Once the server responds, its state replaces that of the file.
         client.failures.clear()
         changes = view.changes()
         assert [next(changes).instance.address for _ in range(3)] == ["a:1", "b:1", "c:1"]
@@ -54,7 +60,9 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
         catches_up(view)
         assert addresses(view) == ["d:1"]
         assert view.stale is False
-        assert [(each.kind, each.instance.address) for each in (next(changes) for _ in range(4))] == [
+
+        later = [next(changes) for _ in range(4)]
+        assert [(change.kind, change.instance.address) for change in later] == [
             (ChangeKind.LEFT, "a:1"),
             (ChangeKind.LEFT, "b:1"),
             (ChangeKind.LEFT, "c:1"),
@@ -75,6 +83,7 @@ def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     write(file, "a:1")
+
     client.failures = [RequestRefused("no", code=7)]
     with pytest.raises(RequestRefused), View(client, "s", cache_file=file):
         pass
@@ -84,10 +93,12 @@ def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     write(file, "a:1")
-    file.chmod(0o640)
+    file.chmod(0o640)  # a write would replace the file, and reset its mode
+
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file) as view:
         saved(view)
+
     assert oct(file.stat().st_mode & 0o777) == "0o640"
 
 
@@ -96,16 +107,22 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
     sandbox = Sandbox()
     for address in ("a:1", "b:1", "c:1"):
         register(sandbox, address)
+
     with View(Client(sandbox), "s", cache_file=file, panic_threshold=0.5) as view:
         saved(view)
+
+        # All leases expire together.
         sandbox.clock.advance(11)
         sandbox.server.expire()
         for _ in range(3):
             catches_up(view)
         assert addresses(view) == []
         assert view.in_panic_mode is True
+
         saved(view)
         assert len(json.loads(file.read_text())["state"]) == 3
+
+        # Panic mode ends after 60 s.
         sandbox.clock.advance(61)
         saved(view)
         assert json.loads(file.read_text())["state"] == []
@@ -116,6 +133,7 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
     sandbox = Sandbox()
     client = Client(sandbox)
     view = View(client, "s", cache_file=file)
+
     with view:
         keep = client.handles[1]
         assert keep.name == "consume the instances of 's'"
@@ -123,6 +141,7 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
         listen = following._listeners.add
 
         def heard(callback: Any) -> Any:
+            """As soon as the saving task listens, deliver one change and close the view."""
             forget = listen(callback)
             register(sandbox, "a:1")
             catches_up(view)
@@ -131,6 +150,7 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
 
         following._listeners = SimpleNamespace(add=heard)
         run_blocking(keep.program(client))
+
     assert [each["key"] for each in json.loads(file.read_text())["state"]] == ["coord/services/s/a"]
 
 
@@ -157,9 +177,11 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
     client = Client(Sandbox())
     if content is not None:
         file.write_text(content)
+
     client.failures = list(DOWN)
     with pytest.raises(CallTimeout, match="timed out reading"), View(client, "s", cache_file=file):
         pass
+
     warned = [record for record in caplog.records if "ignoring the last known state" in record.getMessage()]
     assert len(warned) == (content is not None)
 
@@ -169,6 +191,7 @@ def test_a_valid_file(tmp_path: Path) -> None:
     client = Client(Sandbox())
     file.write_text(json.dumps(FILE))
     client.failures = list(DOWN)
+
     with View(client, "s", cache_file=file) as view:
         assert addresses(view) == []
         assert view.stale is True
@@ -179,6 +202,7 @@ def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> No
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     write(file, "a:1")
+
     client.failures = list(DOWN)
     with pytest.raises(CallTimeout), View(client, "s", cache_file=file, **options):
         pass
@@ -190,6 +214,7 @@ def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
     with View(Client(sandbox), "s", cache_file=file, layout="go") as view:
         saved(view)
+
     client = Client(sandbox, 2)
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file, layout="go") as view:

@@ -20,6 +20,7 @@ def keys(sandbox: Sandbox) -> list[bytes]:
 
 
 def end_period(sandbox: Sandbox) -> None:
+    """Delete the record of the last run, as the end of its period would."""
     sandbox.server.txn(Txn(then=(Delete(DONE),)))
 
 
@@ -31,13 +32,16 @@ def test_not_twice_at_the_same_time() -> None:
     sandbox = Sandbox()
     mine = Unique(sandbox.client(), "sync")
     other = Unique(sandbox.client(), "sync")
+
     with mine as held:
         held.put("rows", "7")
+
         with pytest.raises(AlreadyRunning), other:
             fails()
         assert other.run(fails) is None
         with pytest.raises(AlreadyRunning, match="'sync'"):
             Unique(sandbox.client(), "sync", on_conflict="raise").run(fails)
+
     assert keys(sandbox) == []
     assert other.run(lambda: 2) == 2
     assert repr(mine) == "<Unique 'sync' ttl=10>"
@@ -47,17 +51,23 @@ def test_once_per_period_counted_from_the_beginning() -> None:
     sandbox = Sandbox()
     unique = Unique(sandbox.client(), "sync", period="10m", ttl=3600)
     begin = sandbox.clock.now()
+
+    # The run takes 60 s.
     unique.run(lambda: sandbox.clock.move_to(begin + 60))
     assert keys(sandbox) == [DONE]
+
     assert unique.run(fails) is None
     with pytest.raises(AlreadyDone, match="in this period") as caught:
         Unique(sandbox.client(), "sync", on_conflict="raise").run(fails)
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # passed between Celery workers
     with pytest.raises(AlreadyDone), unique:
         fails()
+
+    # The period of 600 s counts from its beginning.
     sandbox.clock.move_to(begin + 595)
     sandbox.server.expire()
     assert unique.run(fails) is None
+
     sandbox.clock.move_to(begin + 605)
     sandbox.server.expire()
     assert unique.run(lambda: 2) == 2
@@ -66,17 +76,21 @@ def test_once_per_period_counted_from_the_beginning() -> None:
 def test_a_run_that_took_longer_than_the_period_leaves_nothing() -> None:
     sandbox = Sandbox()
     unique = Unique(sandbox.client(), "sync", period=5)
+
     with unique:
         sandbox.clock.move_to(sandbox.clock.now() + 6)
+
     assert keys(sandbox) == []
 
 
 def test_after_an_exception_it_runs_again_immediately() -> None:
     sandbox = Sandbox()
     unique = Unique(sandbox.client(), "sync", period="10m")
+
     with pytest.raises(ValueError, match="no"):
         unique.run(fails)
     assert keys(sandbox) == []
+
     assert unique.run(lambda: 1) == 1
 
 
@@ -87,13 +101,18 @@ def test_waiting_for_the_other_run_and_for_the_period() -> None:
     waiting = Unique(waiter, "sync", on_conflict="wait")
     first = Unique(runner, "sync", period="1h")
     first.__enter__()
+
     with pytest.raises(LockTimeout):
         Unique(waiter, "sync", on_conflict="wait", timeout=1).run(fails)
+
+    # During the wait, the first run ends, and then its period.
     waiter.while_waiting.append(lambda: first.__exit__(None, None, None))
     waiter.while_waiting.append(lambda: end_period(sandbox))
     assert waiting.run(lambda: len(keys(sandbox))) == 1
     assert not waiter.while_waiting
     assert keys(sandbox) == []
+
+    # A period that does not end outlasts the timeout.
     first.run(lambda: None)
     with pytest.raises(LockTimeout, match="not acquired in time"):
         Unique(waiter, "sync", on_conflict="wait", timeout=1).run(fails)
@@ -111,6 +130,7 @@ def test_the_name_refers_to_arguments() -> None:
         return user
 
     assert [sync(1), sync(2), sync(1), sync(user=2)] == [1, 2, None, None]
+
     assert calls == [1, 2]
     assert sync.__doc__ == "Synchronizes."
 
@@ -121,11 +141,13 @@ def test_a_lost_run_is_reported_and_does_not_count() -> None:
     unique = Unique(client, "sync", period="10m")
 
     def work() -> None:
+        """Lose the lease during the run, so that another client can run too."""
         sandbox.server.revoke(client.sessions()[0].lease)
         assert Unique(sandbox.client(), "sync").run(lambda: 1) == 1
 
     with pytest.raises(LockLost):
         unique.run(work)
+
     assert keys(sandbox) == []
 
 
@@ -141,6 +163,7 @@ def test_wrong_arguments() -> None:
     for period in (0, -1, "soon", 1e12, True):
         with pytest.raises(UsageError, match="period"):
             Unique(client, "sync", period=period)
+
     with pytest.raises(UsageError, match="on_conflict"):
         Unique(client, "sync", on_conflict="ignore")  # type: ignore[arg-type]  # that is the point
     with pytest.raises(UsageError, match="a job"):

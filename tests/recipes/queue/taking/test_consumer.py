@@ -22,6 +22,7 @@ def test_each_job_of_an_applied_claim_is_delivered_once(monkeypatch: pytest.Monk
         commit = backend_type._commit_repeatable
 
         async def through_proxy(self: Any, request: Txn, **options: Any) -> Any:
+            """Apply the first claim, and then either fail with an error or apply it a second time."""
             if faults and "/taken/job/" in repr(request.then) and request.writes:
                 faults.clear()
                 await commit(self, request, **options)
@@ -32,6 +33,7 @@ def test_each_job_of_an_applied_claim_is_delivered_once(monkeypatch: pytest.Monk
         mail = client.queue("mail")
         mail.put_many(range(10))
         monkeypatch.setattr(backend_type, "_commit_repeatable", through_proxy)
+
         mail.consume(lambda job: runs.append((job.item, job.attempts)), concurrency=4).start()
         mail.join(PATIENCE)
 

@@ -31,10 +31,12 @@ class Worker:
         self._take, self._pager = self.queue._taker(self.client)
 
     def take(self) -> Any:
+        """Claim one job."""
         take: Any = self._take(1)
         return run_blocking(take)[0]
 
     def run(self, jobs: int = 1, seconds: float = 0) -> list[Any]:
+        """Take and acknowledge jobs, working on each for `seconds`. Return their items."""
         items = []
         for _ in range(jobs):
             with self.take() as job:
@@ -43,6 +45,8 @@ class Worker:
         return items
 
     def _work(self, until: float) -> None:
+        """Wait as a worker does while all its handlers are busy."""
+
         def done() -> bool:
             return not self.client.hub.watchers or self.client.now() >= until
 
@@ -51,6 +55,7 @@ class Worker:
             run_blocking(self._pager.wait_while_busy(lambda: not self.client.while_waiting and done(), Listeners().add))
 
     def stall(self) -> None:
+        """Stop the delivery of watch events."""
         self.client.hub.arrive()
         self.client.hub.arrive = lambda: None
 
@@ -68,21 +73,25 @@ def worker(sandbox: Sandbox) -> Worker:
 
 def test_a_backlog_slow_jobs_retries_and_waiting_need_only_the_first_read(worker: Worker) -> None:
     worker.other.put_many(range(70))
-    worker.take().nack(delay=20)
+    worker.take().nack(delay=20)  # job 0 returns after the others
+
     assert worker.run(2, seconds=5) + worker.run(68) == [*range(1, 70), 0]
-    worker.client.while_waiting.append(lambda: worker.other.put("new"))
+
+    worker.client.while_waiting.append(lambda: worker.other.put("new"))  # while the worker is idle
     assert worker.run() == ["new"]
+
     assert worker.reads == 1
 
 
 def test_take_keeps_no_watch(worker: Worker) -> None:
-    worker.client.while_waiting.append(lambda: worker.other.put("x"))
+    worker.client.while_waiting.append(lambda: worker.other.put("x"))  # while `take` waits
     worker.queue.take().ack()
     assert not worker.client.hub.watchers
 
 
 def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: Worker) -> None:
     def enqueue() -> None:
+        """Enqueue three jobs that the worker sees, and then an urgent one whose event does not arrive."""
         worker.other.put_many(range(3))
         worker.stall()
         worker.other.put("due", priority=0, delay=0.01)
@@ -90,6 +99,7 @@ def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: W
 
     worker.client.while_waiting.append(enqueue)
     worker.queue.take().ack()
+
     with worker.queue.take() as job:
         assert job.item == "due"
 
@@ -99,16 +109,19 @@ def test_a_full_worker_stops_watching_until_it_misses_little(
     sandbox: Sandbox, worker: Worker, revisions: int, resumes: bool
 ) -> None:
     def flood() -> None:
+        """Enqueue more jobs than a busy worker follows, and write `revisions` unrelated revisions."""
         worker.other.put_many(range(501))
         for _ in range(revisions):
             sandbox.server.txn(Txn(then=(Put(b"other"),)))
 
     worker.other.put("slow")
-    worker.client.while_waiting.append(flood)
+    worker.client.while_waiting.append(flood)  # while the slow job runs
     worker.run(seconds=2)
     assert not worker.client.hub.watchers
+
     assert worker.run() == [0]
     assert bool(worker.client.hub.watchers) == resumes
+
     assert worker.run(40) == list(range(1, 41))
     assert worker.client.hub.watchers
 
@@ -117,6 +130,8 @@ def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: 
     monkeypatch.setattr(follower, "MAX_LAG_EVENTS", 20)
     worker.other.put("first")
     worker.run()
+
+    # 30 events exceed the limit of 20.
     worker.other.put_many(range(30))
     assert worker.run(3) == [0, 1, 2]
     assert worker.reads == 2
@@ -125,25 +140,31 @@ def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: 
 @pytest.mark.parametrize("settles", [True, False])
 def test_late_events_hide_no_due_job(sandbox: Sandbox, worker: Worker, settles: bool) -> None:
     worker.other.put_many(range(9))
+
     with worker.take() as job:
         worker.stall()
         worker.other.put("due", priority=0, delay=0.01)
         sandbox.clock.advance(0.6)
         if settles:
             job.ack()
+
         assert worker.run() == ["due"]
 
 
 def test_a_late_event_of_a_discard_is_no_race(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    # After a lost race the worker would choose the last job of its page, which would break the order.
     monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)
     ids = worker.other.put_many(range(9))
     worker.run()
+
+    # The worker tries to claim job 1 before it learns that it was discarded.
     worker.stall()
     worker.other.discard(ids[1])
     assert worker.run(7) == list(range(2, 9))
 
 
 def add_stuck_waiter(sandbox: Sandbox) -> None:
+    """Put a consumer that never takes a job at the head of the line of waiters."""
     sandbox.server.txn(Txn(then=(Put(LINE + b"77-1", lease=sandbox.server.grant(0x77, 600).id),)))
 
 
@@ -152,8 +173,11 @@ def test_an_idle_worker_outlives_a_stalled_watch(sandbox: Sandbox, worker: Worke
     if not first:
         add_stuck_waiter(sandbox)
     start = sandbox.clock.now()
+
+    # While the worker waits, its watch stalls, and then a job is enqueued.
     worker.client.while_waiting += [worker.stall, lambda: worker.other.put("x")]
     assert worker.run() == ["x"]
+
     assert 45 <= sandbox.clock.now() - start <= 77
 
 
@@ -166,10 +190,12 @@ def test_an_idle_worker_reads_once_per_missed_heartbeat(
     start = clock.now()
 
     def lag() -> float:
+        """Return the age of the last message on the watch."""
         idle = clock.now() - start
         return idle % HEARTBEAT_SECONDS if heartbeats else idle
 
     def put_job_late() -> None:
+        """Let 25 s pass in small steps, and then enqueue a job."""
         if clock.now() - start < 25:
             worker.client.while_waiting.append(put_job_late)
             clock.advance(0.5)
@@ -195,8 +221,10 @@ def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, wo
 
     add_stuck_waiter(sandbox)
     start = sandbox.clock.now()
+
     worker.client.while_waiting += [confirm_as_proxy, worker.stall, lambda: worker.other.put("x")]
     assert worker.run() == ["x"]
+
     assert sandbox.clock.now() - start <= 0.75 + 1.5
     assert not worker.client.hub.watchers
 
@@ -204,8 +232,10 @@ def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, wo
 def test_a_waiter_reads_while_its_watch_is_not_confirmed(sandbox: Sandbox, worker: Worker) -> None:
     add_stuck_waiter(sandbox)
     start = sandbox.clock.now()
+
     worker.client.hub.arrive = lambda: None
-    worker.client.while_waiting.append(lambda: worker.other.put("x"))
+    worker.client.while_waiting.append(lambda: worker.other.put("x"))  # while the worker waits
+
     assert worker.run() == ["x"]
     assert sandbox.clock.now() - start <= 1.5
 
@@ -217,8 +247,11 @@ def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sand
     add_stuck_waiter(sandbox)
     start = sandbox.clock.now()
     other = worker.other
+
+    # Twice a job disappears after one check. The third one stays, although a more urgent one arrives.
     worker.client.while_waiting += [lambda: other.put("brief"), next_check, other.purge] * 2
     worker.client.while_waiting += [lambda: other.put("stays"), next_check, lambda: other.put("urgent", priority=0)]
+
     assert worker.run(2) == ["urgent", "stays"]
     assert sandbox.clock.now() - start == 1.5 + 1.5
     assert sandbox.server.keys(LINE) == []
@@ -228,6 +261,8 @@ def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sand
 def test_a_worker_reads_again_if_a_restored_store_lacks_the_revision_of_its_page(worker: Worker) -> None:
     worker.other.put_many(range(70))
     worker.run()
+
+    # The server refuses the next request, because it lacks that revision.
     worker.client.failures.append(RequestRefused(FUTURE_REVISION.text))
     assert worker.run() == [1]
     assert worker.reads == 2

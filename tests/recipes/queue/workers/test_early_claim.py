@@ -75,6 +75,7 @@ class Scene:
         return [(job.item, job.attempts) for job in self.jobs]
 
     def start(self, concurrency: int = 1, **options: Any) -> None:
+        """Start the worker in a thread. The options are those of its queue."""
         started = threading.Event()
         address = self.client.endpoints[0]
 
@@ -147,6 +148,8 @@ def test_a_free_slot_does_not_wait_for_the_acknowledgement_of_another(scene: Sce
 
     scene.mail.put_many(range(1, 20))
     until(lambda: len(scene.jobs) == 3 and scene.mail.depth().taken > 3, "all slots are in use")
+
+    # Three jobs wait for their acknowledgement, and at most three more are claimed.
     threading.Event().wait(MOMENT)
     assert len(scene.jobs) == 3
     assert scene.mail.depth().taken <= 6
@@ -231,6 +234,7 @@ def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
     scene.start(visibility_timeout=100)
     scene.wait_until_taken(2)
 
+    # Move the worker's clock past the visibility timeout before the early job starts.
     backend = scene.jobs[0]._hold.backend
     now = backend.now
     monkeypatch.setattr(backend, "now", lambda: now() + 101)
