@@ -324,10 +324,10 @@ def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None
     driver.clock.advance(20)
     assert not [request for request in driver.poll() if isinstance(request, Commit)]
 
-    meant = deletion.txn.compares[1]
-    assert meant.key == b"k"
-    assert meant.attribute == Attribute.MOD
-    assert meant.operand == DONE.header.revision + 1, "a deletion that arrives late finds a later revision"
+    compare = deletion.txn.compares[1]
+    assert compare.key == b"k"
+    assert compare.attribute == Attribute.MOD
+    assert compare.operand == DONE.header.revision + 1, "a deletion that arrives late finds a later revision"
 
 
 def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
@@ -368,14 +368,14 @@ def test_there_is_no_busy_loop_while_a_session_is_requested() -> None:
     # The renewal finds the lease expired, so the keeper requests a new one.
     driver.clock.advance(5)
     driver.answer(driver.take(Renew), 0)
-    asked = driver.take(Grant)
+    grant = driver.take(Grant)
 
     declaration.update(b"2")
     driver.poll()
     due = driver.due_in()
     assert due is None or due > 0
 
-    driver.answer(asked, LeaseGrant(asked.lease, asked.ttl))
+    driver.answer(grant, LeaseGrant(grant.lease, grant.ttl))
     assert next_put(driver)[1].value == b"2"
 
 

@@ -393,7 +393,7 @@ def test_a_ticket_may_be_removed_during_a_garbage_collection_in_the_keeper() -> 
     # Trigger a collection at each of the first allocations in `sessions`.
     for allocations in range(4):
         gc.collect(0)
-        kept.append([{"key": each} for each in range(100)])  # a recycled dict is allocated without a collection
+        kept.append([{"key": number} for number in range(100)])  # a recycled dict is allocated without a collection
         gc.callbacks.append(remove_one)
         try:
             gc.set_threshold(gc.get_count()[0] + allocations)

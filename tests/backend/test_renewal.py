@@ -106,14 +106,14 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
         driver.clock.advance(1.0)
         assert not driver.poll()
         driver.clock.advance(0.25)
-    assert all(each.deadline >= session.proven_until for each in attempts)
+    assert all(attempt.deadline >= session.proven_until for attempt in attempts)
 
     winner = attempts.pop(answered)
     driver.answer(winner, 10)
     assert session.proven_until == winner.sent + 10 - safety_margin(10)
 
-    for each in attempts:
-        driver.answer(each, error=Unavailable("too late to matter"))
+    for attempt in attempts:
+        driver.answer(attempt, error=Unavailable("too late to matter"))
     assert not driver.poll()
     assert driver.keeper.next_wake() == winner.sent + 5
 
@@ -128,8 +128,8 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
     second = driver.take(Grant)
     assert driver.clock.now() < first.deadline
 
-    for each in (first, second):
-        driver.answer(each, LeaseGrant(each.lease, 10))
+    for grant in (first, second):
+        driver.answer(grant, LeaseGrant(grant.lease, 10))
 
     session = driver.session(10)
     assert outcomes == [session]
@@ -427,10 +427,10 @@ def test_only_a_few_unused_leases_are_kept() -> None:
     driver.clock.advance(6)
     driver.poll()
 
-    kept = [each for each in sessions if each.state is LeaseState.HELD]
+    kept = [session for session in sessions if session.state is LeaseState.HELD]
     assert kept[:5] == sessions[:5]
     assert len(kept) == 4 + IDLE_SESSIONS
-    assert sum(isinstance(each, Revoke) for each in driver.requests) == len(sessions) - len(kept)
+    assert sum(isinstance(request, Revoke) for request in driver.requests) == len(sessions) - len(kept)
 
 
 def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:

@@ -21,10 +21,10 @@ class Client(DirectBackend):
     timeout: float | None = 5.0
 
     def _background(self, program: Any, *, name: str) -> Any:
-        return Handle(program(self))
+        return IdleHandle(program(self))
 
 
-class Handle:
+class IdleHandle:
     """A background task that never runs."""
 
     def __init__(self, program: Coroutine[Any, Any, None]) -> None:
@@ -38,12 +38,12 @@ class Handle:
 
 def client_of(sandbox: Sandbox) -> Client:
     """Add a client to the sandbox."""
-    made = Client(sandbox, len(sandbox.clients) + 1)
-    sandbox.clients.append(made)
-    return made
+    client = Client(sandbox, len(sandbox.clients) + 1)
+    sandbox.clients.append(client)
+    return client
 
 
-class Moved(Client):
+class ThreadedClient(Client):
     """Background tasks run in a thread, which checks for events once for each `turn.release()`."""
 
     def __init__(self, sandbox: Sandbox, number: int) -> None:
@@ -53,7 +53,7 @@ class Moved(Client):
 
     def _background(self, program: Any, *, name: str) -> Any:
         self.stopping = False
-        return Running(self, program(self))
+        return ThreadHandle(self, program(self))
 
     async def _wait(self, *arguments: Any, **options: Any) -> Any:
         if threading.current_thread() is not threading.main_thread():
@@ -63,10 +63,10 @@ class Moved(Client):
         return await super()._wait(*arguments, **options)
 
 
-class Running:
+class ThreadHandle:
     """A background task that runs in a thread."""
 
-    def __init__(self, client: Moved, program: Coroutine[Any, Any, None]) -> None:
+    def __init__(self, client: ThreadedClient, program: Coroutine[Any, Any, None]) -> None:
         self._client = client
         self._thread = threading.Thread(target=self._run, args=(program,))
         self._thread.start()
@@ -82,7 +82,7 @@ class Running:
         assert not self._thread.is_alive()
 
 
-class Looped(Client):
+class AsyncioClient(Client):
     """Background coroutines run as tasks."""
 
     def __init__(self, sandbox: Sandbox, number: int) -> None:
@@ -97,9 +97,9 @@ class Looped(Client):
             self.keep()
             self.hub.arrive()
 
-            got = attempt()
-            if got is not None:
-                return got
+            result = attempt()
+            if result is not None:
+                return result
             if until is not None:
                 self.sandbox.clock.move_to(max(self.now(), until))
                 await asyncio.sleep(0)

@@ -83,7 +83,7 @@ def test_everything_is_read_at_one_revision() -> None:
     assert seen == [("1", "2")]
 
 
-def disturbing(sandbox: Sandbox, times: int, key: bytes = b"n") -> Callable[[Transaction], int]:
+def conflicting_increment(sandbox: Sandbox, times: int, key: bytes = b"n") -> Callable[[Transaction], int]:
     """A function that increments the key. Other clients change the key during its first runs."""
     left = [times]
 
@@ -102,7 +102,7 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
 
-    assert client.stm(disturbing(sandbox, 2)) == 211
+    assert client.stm(conflicting_increment(sandbox, 2)) == 211
 
     # A failed commit returns the new values, so only the first run reads.
     kinds = [type(request).__name__ for request in client.requests]
@@ -114,14 +114,14 @@ def test_conflicts_in_all_runs_raise() -> None:
     client = Client(sandbox, 1)
 
     with pytest.raises(TxnConflict) as caught:
-        client.stm(disturbing(sandbox, 100), max_attempts=3)
+        client.stm(conflicting_increment(sandbox, 100), max_attempts=3)
     assert caught.value.attempts == 3
     assert caught.value.keys == (b"n",)
     assert caught.value.retryable is True
 
     began = sandbox.clock.now()
     with pytest.raises(TxnConflict):
-        client.stm(disturbing(sandbox, 1000), max_attempts=1000, timeout=2)
+        client.stm(conflicting_increment(sandbox, 1000), max_attempts=1000, timeout=2)
     assert sandbox.clock.now() <= began + 2
 
 
@@ -149,7 +149,7 @@ def test_read_committed_compares_nothing() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
-    assert client.stm(disturbing(sandbox, 5), isolation="read_committed") == 2
+    assert client.stm(conflicting_increment(sandbox, 5), isolation="read_committed") == 2
     assert value(sandbox, b"n") == b"2"
 
 

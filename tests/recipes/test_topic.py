@@ -162,11 +162,11 @@ def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplo
     topic = Topic(client, "t", keep=1)
     topic.publish("x")
     topic.publish("x")
-    plain = client._begin
+    original = client._begin
 
     def begin(request: Any, deadline: float | None) -> None:
         """Let every request that is not a publication time out."""
-        plain(request, deadline)
+        original(request, deadline)
         if not isinstance(request.then[0], Put):
             sandbox.clock.advance(60)
             raise CallTimeout("slow")

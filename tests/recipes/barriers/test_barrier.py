@@ -12,7 +12,7 @@ from tests.support.direct_backend import Sandbox
 STEP = b"coord/cyclic-barriers/step/"
 
 
-def place_with_a_waiting_party() -> Sandbox:
+def sandbox_with_a_waiting_party() -> Sandbox:
     """Return a store in which one of two parties is waiting at the barrier "step"."""
     sandbox = Sandbox()
     sandbox.server.put(STEP + b"1-1", b"waits in round 1 as 0")
@@ -21,7 +21,7 @@ def place_with_a_waiting_party() -> Sandbox:
 
 
 def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
-    sandbox = place_with_a_waiting_party()
+    sandbox = sandbox_with_a_waiting_party()
     client = sandbox.client()
     barrier = Barrier(client, "step", 2)
     other = Barrier(sandbox.client(), "step", 2)
@@ -78,7 +78,7 @@ def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
 
 
 def test_a_failing_action_breaks_the_barrier() -> None:
-    barrier = Barrier(place_with_a_waiting_party().client(), "step", 2, lambda: 1 // 0)
+    barrier = Barrier(sandbox_with_a_waiting_party().client(), "step", 2, lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         barrier.wait()
     assert barrier.broken
@@ -86,7 +86,7 @@ def test_a_failing_action_breaks_the_barrier() -> None:
 
 def test_a_different_number_of_parties_is_rejected() -> None:
     with pytest.raises(UsageError, match="2 parties, got 3"):
-        Barrier(place_with_a_waiting_party().client(), "step", 3).wait()
+        Barrier(sandbox_with_a_waiting_party().client(), "step", 3).wait()
 
 
 def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:

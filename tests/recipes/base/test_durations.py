@@ -17,7 +17,7 @@ from coord.recipes._blocking.queue.queue import Queue
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 
-def worked(client: Any) -> Queue:
+def queue_with_a_job(client: Any) -> Queue:
     """Return a queue with one job."""
     mail = Queue(client, "mail")
     mail.put("x")
@@ -31,8 +31,8 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
     "readers": lambda client: RWLock(client, "a").contenders,
     "detach": lambda client: partial(Lock(client, "a").acquire().detach, ttl=5),
     "proclaim": lambda client: partial(Election(client, "a").campaign().proclaim, "x"),
-    "take": lambda client: partial(worked(client).take, timeout=0),
-    "ack": lambda client: worked(client).take().ack,
+    "take": lambda client: partial(queue_with_a_job(client).take, timeout=0),
+    "ack": lambda client: queue_with_a_job(client).take().ack,
 }
 
 
@@ -44,21 +44,21 @@ def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, 
     client = sandbox.client()
     client.timeout = limit
     call = CALLS[name](client)
-    asked: list[float | None] = []
+    timeouts: list[float | None] = []
     begin = DirectBackend._begin
 
-    def begun(backend: DirectBackend, request: Any, deadline: float | None) -> None:
+    def record_timeout(backend: DirectBackend, request: Any, deadline: float | None) -> None:
         """Record the time that each request is given."""
-        asked.append(None if deadline is None else deadline - backend.now())
+        timeouts.append(None if deadline is None else deadline - backend.now())
         begin(backend, request, deadline)
 
-    monkeypatch.setattr(DirectBackend, "_begin", begun)
+    monkeypatch.setattr(DirectBackend, "_begin", record_timeout)
     kept = call()  # an unreferenced guard triggers a warning
     del kept
 
     # Each attempt takes at most 5 seconds, even if the caller waits forever.
-    assert asked
-    assert all(seconds == limit or (limit is None and seconds == 5) for seconds in asked)
+    assert timeouts
+    assert all(seconds == limit or (limit is None and seconds == 5) for seconds in timeouts)
 
 
 def test_backends_know_it() -> None:

@@ -23,7 +23,7 @@ def keys(sandbox: Sandbox, name: bytes = b"stock") -> list[bytes]:
     return sorted(sandbox.server.keys(name + b"/"))
 
 
-# --- losing it
+# --- losing the lock
 
 
 def test_leaving_the_block_after_a_loss_raises() -> None:
@@ -117,7 +117,7 @@ def test_a_loss_after_the_release_is_ignored() -> None:
     assert seen == []
 
 
-# --- writing under it
+# --- fenced writes
 
 
 def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
@@ -190,7 +190,7 @@ def test_validity_can_be_asked_for() -> None:
     held.require(1)
 
 
-# --- form
+# --- representation, arguments and blocks
 
 
 def test_repr() -> None:

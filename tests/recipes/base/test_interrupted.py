@@ -83,7 +83,7 @@ def no_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- signal handlers
 
 
-class Raised(BaseException):
+class Interrupted(BaseException):
     """The exception that the handler raises."""
 
 
@@ -114,7 +114,7 @@ class Handler:
             above = above.f_back
         self.left -= 1
         if self.left < 0:
-            raise Raised  # this also stops the profiler
+            raise Interrupted  # this also stops the profiler
 
 
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
@@ -157,7 +157,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         client = Client(sandbox, recipe)
         handler = Handler(number)
 
-        with contextlib.suppress(Raised), handler, RECIPES[recipe](client):
+        with contextlib.suppress(Interrupted), handler, RECIPES[recipe](client):
             pass
         gc.enable()  # not in `Handler.__exit__`, which can also be interrupted
 
@@ -192,9 +192,9 @@ class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompa
         return await super().range(request, deadline=deadline)
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
-        answer = await super()._commit(request, deadline=deadline)
+        response = await super()._commit(request, deadline=deadline)
         await asyncio.sleep(0)
-        return answer
+        return response
 
     async def _wait(self, attempt: Any, listen: Any, *, until: float | None, session: Any = None) -> Any:
         forget = listen(bool)
@@ -203,9 +203,9 @@ class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompa
                 await asyncio.sleep(0)
                 self.keep()
                 self.hub.arrive()
-                got = attempt()
-                if got is not None:
-                    return got
+                result = attempt()
+                if result is not None:
+                    return result
                 if until is not None:
                     self.sandbox.clock.move_to(max(self.now(), until))
                     return None
@@ -234,16 +234,16 @@ def test_a_task_is_cancelled(recipe: str) -> None:
         for _ in range(steps):
             await asyncio.sleep(0)
 
-        over = task.done()
+        finished = task.done()
         task.cancel()
         await asyncio.wait([task])
         await client.programs.close()
-        return over
+        return finished
 
     for steps in itertools.count():
         sandbox = Sandbox()
-        over = asyncio.run(main(sandbox, prepare(sandbox, recipe), steps))
+        finished = asyncio.run(main(sandbox, prepare(sandbox, recipe), steps))
         assert left_behind(sandbox) == [], f"cancelled after {steps} steps"
-        if over:
+        if finished:
             assert steps >= 3, "too few steps were tried"
             return

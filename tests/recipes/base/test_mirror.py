@@ -39,7 +39,7 @@ A = new_instance("s", "a:1", id="a")
 B = new_instance("s", "b:1", id="b")
 
 
-# --- what events make of it
+# --- applying events
 
 
 def test_a_new_lease_is_no_change() -> None:
@@ -74,15 +74,15 @@ def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
 
 def register(sandbox: Sandbox, *instances: Instance) -> None:
     """Write instances directly to the store."""
-    for each in instances:
-        sandbox.server.txn(Txn(then=(Put(each.key, each._encode()),)))
+    for instance in instances:
+        sandbox.server.txn(Txn(then=(Put(instance.key, instance._encode()),)))
 
 
 def leave(sandbox: Sandbox, instance: Instance) -> None:
     sandbox.server.txn(Txn(then=(Delete(instance.key),)))
 
 
-def following(sandbox: Sandbox) -> tuple[DirectBackend, InstanceMirror]:
+def new_mirror(sandbox: Sandbox) -> tuple[DirectBackend, InstanceMirror]:
     """Return a new client, and its mirror of the service "s"."""
     client = sandbox.client()
     return client, InstanceMirror(client, "s")
@@ -95,7 +95,7 @@ def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[
 
 def test_an_empty_service_is_reported_once() -> None:
     sandbox = Sandbox()
-    client, follower = following(sandbox)
+    client, follower = new_mirror(sandbox)
     assert step(follower) == []
 
     # An instance registers while the mirror waits.
@@ -106,17 +106,17 @@ def test_an_empty_service_is_reported_once() -> None:
 def test_services_with_a_common_prefix_are_separate() -> None:
     sandbox = Sandbox()
     register(sandbox, new_instance("s/x", "x", id="1"), new_instance("sx", "x", id="2"), A)
-    assert step(following(sandbox)[1]) == [(JOINED, "a")]
+    assert step(new_mirror(sandbox)[1]) == [(JOINED, "a")]
     assert len(step(InstanceMirror(sandbox.client(), ""))) == 3
 
 
 def test_changes_between_the_read_and_the_watch_are_seen() -> None:
     sandbox = Sandbox()
-    _, follower = following(sandbox)
-    plain = sandbox.server.range
+    _, follower = new_mirror(sandbox)
+    original = sandbox.server.range
 
     def range_(request: Any) -> Any:
-        found = plain(request)
+        found = original(request)
         register(sandbox, A)
         return found
 
@@ -128,7 +128,7 @@ def test_changes_between_the_read_and_the_watch_are_seen() -> None:
 def test_after_a_compaction_the_difference_is_reported() -> None:
     sandbox = Sandbox()
     register(sandbox, A)
-    _, follower = following(sandbox)
+    _, follower = new_mirror(sandbox)
     step(follower)
 
     # The events of these changes are compacted before the mirror receives them.
@@ -144,7 +144,7 @@ def test_after_a_compaction_the_difference_is_reported() -> None:
 def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
     register(sandbox, A)
-    client, follower = following(sandbox)
+    client, follower = new_mirror(sandbox)
     step(follower)
     leave(sandbox, A)
     assert step(follower) == [(LEFT, "a")]
@@ -163,7 +163,7 @@ def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> N
 def test_an_unreachable_server_is_retried() -> None:
     sandbox = Sandbox()
     register(sandbox, A)
-    client, follower = following(sandbox)
+    client, follower = new_mirror(sandbox)
 
     client.failures += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
     before = client.now()

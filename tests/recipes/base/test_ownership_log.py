@@ -66,14 +66,17 @@ def client() -> DirectBackend:
 def logged(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> list[str]:
     """Return the messages of this level about names that begin with "x"."""
     log_queue.flush(PATIENCE)
-    return [each.getMessage() for each in caplog.records if each.levelno == level and "'x" in each.getMessage()]
+    return [record.getMessage() for record in caplog.records if record.levelno == level and "'x" in record.getMessage()]
 
 
 def fields(caplog: pytest.LogCaptureFixture) -> list[dict[str, object]]:
     """Return the structured fields of the records about names that begin with "x"."""
     log_queue.flush(PATIENCE)
-    records = [vars(each) for each in caplog.records if "'x" in each.getMessage()]
-    return [{name.removeprefix("coord_"): each[name] for name in each if name.startswith("coord_")} for each in records]
+    records = [vars(record) for record in caplog.records if "'x" in record.getMessage()]
+    return [
+        {name.removeprefix("coord_"): record[name] for name in record if name.startswith("coord_")}
+        for record in records
+    ]
 
 
 def run_for(client: DirectBackend, seconds: int) -> None:
@@ -185,10 +188,10 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
             client.txn().then(*map(Delete, leased)).commit()
 
         with server.partition() if fault == "outage" else nullcontext():
-            until(lambda: sum(" was lost: " in each for each in logged(caplog)) >= 4, "the losses are logged")
+            until(lambda: sum(" was lost: " in message for message in logged(caplog)) >= 4, "the losses are logged")
         queue.join(PATIENCE)
 
-    assert sorted(each.partition(" was lost: ")[0] for each in logged(caplog) if " was lost: " in each) == [
+    assert sorted(message.partition(" was lost: ")[0] for message in logged(caplog) if " was lost: " in message) == [
         f"job {job_id!r} in queue 'x-mail'",
         "lock 'x-cleanup'",
         "shard 'x-shards/0'",
@@ -225,7 +228,7 @@ def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     guards.append(coord.Election(client, "x").campaign())
 
     inject(client, "outage")
-    assert all(each.lost for each in guards)
+    assert all(guard.lost for guard in guards)
 
     unblocked.set()
     *locks, leadership, summary = logged(caplog)
@@ -263,4 +266,4 @@ def test_without_a_log_thread_the_keeper_does_not_wait_for_the_end_of_a_burst(
         patch.setattr(threading.Thread, "start", refuse)
         inject(client, "outage")
 
-    assert sum(each.startswith("lock ") for each in logged(caplog)) == len(guards)
+    assert sum(message.startswith("lock ") for message in logged(caplog)) == len(guards)

@@ -69,11 +69,11 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
     sandbox = Sandbox()
     client = sandbox.client()
     lock = Lock(client, "stock")
-    plain = client._delete
+    original = client._delete
 
     async def delete(keys: Sequence[bytes], deadline: float, _conditions: object) -> int:
         if happened:
-            await plain(keys, deadline)
+            await original(keys, deadline)
         raise OutcomeUnknown("lost")
 
     with lock as held:
@@ -141,14 +141,14 @@ def test_of_a_re_entrant_lock_who_leaves_last_is_reported() -> None:
 def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
-    plain = GuardBase._leave
+    original = GuardBase._leave
 
     async def leave(guard: GuardBase, error: BaseException | None) -> None:
         """Let another thread release the guard just as the block begins to exit."""
         other = threading.Thread(target=held.release)
         other.start()
         other.join()
-        await plain(guard, error)
+        await original(guard, error)
 
     monkeypatch.setattr(GuardBase, "_leave", leave)
     with held:

@@ -20,7 +20,7 @@ from tests.support.direct_backend import Sandbox
 NAMES = "abcd"
 
 
-def adds_up(reported: dict[bytes, str], changes: list[InstanceChange]) -> None:
+def apply_changes(reported: dict[bytes, str], changes: list[InstanceChange]) -> None:
     """Apply changes to a dict of addresses, and check that only unknown keys join."""
     for change in changes:
         if change.kind is ChangeKind.LEFT:
@@ -48,29 +48,31 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
     reported: dict[bytes, str] = {}
     snapshots: list[tuple[RangeSnapshot[Any], dict[bytes, str]]] = []
 
-    for number, (verb, news, looks_now) in enumerate(steps):
+    for number, (method, updates, takes_snapshot) in enumerate(steps):
         revision = number + 1
-        if verb == "apply":
-            adds_up(reported, mirror.apply([event(name, says, revision) for name, says in news.items()], revision))
-            for name, says in news.items():
+        if method == "apply":
+            apply_changes(
+                reported, mirror.apply([event(name, port, revision) for name, port in updates.items()], revision)
+            )
+            for name, port in updates.items():
                 key = item(name, 0, 0).key
                 model.pop(key, None)
-                if says is not None:
-                    model[key] = f"{name}:{says}"
+                if port is not None:
+                    model[key] = f"{name}:{port}"
         else:
-            items = [item(name, says, revision) for name, says in news.items() if says is not None]
-            adds_up(reported, mirror.replace(items, revision))
-            model = {item(name, 0, 0).key: f"{name}:{says}" for name, says in news.items() if says is not None}
+            items = [item(name, port, revision) for name, port in updates.items() if port is not None]
+            apply_changes(reported, mirror.replace(items, revision))
+            model = {item(name, 0, 0).key: f"{name}:{port}" for name, port in updates.items() if port is not None}
 
         assert reported == model
-        if looks_now:
+        if takes_snapshot:
             snapshots.append((mirror.snapshot, dict(model)))
 
     # Every snapshot still has its state, and its difference to any later one leads to that one's state.
     for at, (before, was) in enumerate(snapshots):
         for after, expected in snapshots[at:]:
             replayed = dict(was)
-            adds_up(replayed, mirror.diff(before, after))
+            apply_changes(replayed, mirror.diff(before, after))
             assert replayed == expected
         assert {key: instance.address for key, instance in before.items()} == was
 
@@ -120,14 +122,14 @@ def test_a_reader_waits_until_a_revision_is_applied() -> None:
     mirror.replace([item("a", 0, 1)], 1)
     snapshot = mirror.snapshot
     found: list[list[str]] = []
-    other = threading.Thread(target=lambda: found.append([each.address for each in snapshot.values()]))
-    plain = RangeSnapshot._remember
+    other = threading.Thread(target=lambda: found.append([instance.address for instance in snapshot.values()]))
+    original = RangeSnapshot._remember
 
     def remember(self: Any, *arguments: Any) -> None:
         """Start the reader in the middle of the update."""
         other.start()
         other.join(0.1)  # without waiting it would have finished by now
-        plain(self, *arguments)
+        original(self, *arguments)
 
     with patch.object(RangeSnapshot, "_remember", remember):
         mirror.apply([event("a", 1, 2)], 2)

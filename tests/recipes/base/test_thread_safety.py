@@ -56,9 +56,9 @@ class Halfway:
     def __init__(self, client: DirectBackend, other: ThreadPoolExecutor, work: Work) -> None:
         self._other = other
         self._work = work
-        self._plain = client._commit
+        self._original = client._commit
         self._sends = threading.Event()
-        self._goes_on = threading.Event()
+        self._proceed = threading.Event()
         self._running: Future[object] | None = None
         client._commit = self._commit  # type: ignore[method-assign]  # the network between
 
@@ -67,17 +67,17 @@ class Halfway:
         assert self._sends.wait(HANG_SECONDS)
 
     def end(self) -> None:
-        self._goes_on.set()
+        self._proceed.set()
         if self._running is not None:
             self._running.result()
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
         if threading.current_thread().name.startswith("other"):
             self._sends.set()
-            assert self._goes_on.wait(HANG_SECONDS)
+            assert self._proceed.wait(HANG_SECONDS)
         else:
             self.end()
-        return await self._plain(request, deadline=deadline)
+        return await self._original(request, deadline=deadline)
 
 
 def at_each_switch_halfway(
@@ -170,14 +170,14 @@ def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> 
 
 def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the second thread's watcher replaced the first one's, which leaked until the client was closed."""
-    plain = live.LiveViewBase._begin
+    original = live.LiveViewBase._begin
     refused: list[BaseException | None] = []
 
     async def begin(view: Any, *arguments: Any) -> None:
         """Let the other thread try to open the view while this one is opening it."""
         monkeypatch.undo()
         refused.append(other.submit(view.__enter__).exception())
-        await plain(view, *arguments)
+        await original(view, *arguments)
 
     monkeypatch.setattr(live.LiveViewBase, "_begin", begin)
     with coord.connect("memory://") as client, client.cache("settings/", prefix=True):

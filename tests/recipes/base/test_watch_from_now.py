@@ -24,7 +24,7 @@ from tests.support import blocked_calls
 from tests.support.blocked_calls import TIMEOUT, Blocked, Prepare, commit
 from tests.support.direct_backend import DirectBackend, DirectHub, Sandbox
 
-each_call = pytest.mark.parametrize("prepare", blocked_calls.ALL)
+all_blocking_calls = pytest.mark.parametrize("prepare", blocked_calls.ALL)
 
 
 class Moment(enum.Enum):
@@ -141,9 +141,9 @@ def other(sandbox: Sandbox) -> DirectBackend:
 
 @pytest.fixture
 def blocked(client: ScriptedBackend, other: DirectBackend, prepare: Prepare) -> Iterator[Blocked]:
-    made = prepare(client, other)
-    yield made
-    made.close()
+    call = prepare(client, other)
+    yield call
+    call.close()
 
 
 def at(client: ScriptedBackend, moment: Moment, action: Callable[[], object]) -> None:
@@ -174,7 +174,7 @@ def delete_keys_of(client: ScriptedBackend, other: DirectBackend) -> None:
 # --- a change at every moment
 
 
-@each_call
+@all_blocking_calls
 @pytest.mark.parametrize("moment", Moment)
 @pytest.mark.parametrize("fault", ["none", "reversed confirmations", "proxy"])
 def test_a_release_ends_the_wait(client: ScriptedBackend, blocked: Blocked, moment: Moment, fault: str) -> None:
@@ -186,7 +186,7 @@ def test_a_release_ends_the_wait(client: ScriptedBackend, blocked: Blocked, mome
     assert all(watcher.spec.from_revision == 0 for watcher in client.script.started), "etcd would delay this watch"
 
 
-@each_call
+@all_blocking_calls
 @pytest.mark.parametrize("moment", [Moment.BETWEEN_CONFIRMATIONS, Moment.BEFORE_READ, Moment.DURING_READ])
 @pytest.mark.parametrize("compacts", [False, True])
 def test_a_release_ends_the_wait_although_the_stream_is_cut(
@@ -245,7 +245,7 @@ def test_a_barrier_breaks_if_an_earlier_party_dies(
         finish_without_delay(client, Barrier(client, "step", 3, timeout=TIMEOUT).wait)
 
 
-@each_call
+@all_blocking_calls
 def test_old_events_from_a_lagging_member_are_ignored(
     client: ScriptedBackend, other: DirectBackend, prepare: Prepare
 ) -> None:
@@ -267,7 +267,7 @@ def test_old_events_from_a_lagging_member_are_ignored(
 # --- requests
 
 
-@each_call
+@all_blocking_calls
 def test_only_a_store_that_has_moved_costs_a_request(monkeypatch: pytest.MonkeyPatch, prepare: Prepare) -> None:
     def count_requests(*, moves: bool, lag: int = 0) -> int:
         """Count the requests of a blocked call. If `moves`, an unrelated write precedes the watch's confirmation."""
@@ -312,7 +312,7 @@ def assert_nothing_is_left(client: ScriptedBackend) -> None:
     assert not client.script.watchers
 
 
-@each_call
+@all_blocking_calls
 @pytest.mark.parametrize("moment", [Moment.BEFORE_CONFIRMATION, Moment.BEFORE_READ])
 def test_a_cancellation_leaves_nothing(client: ScriptedBackend, blocked: Blocked, moment: Moment) -> None:
     def cancel() -> None:
@@ -325,7 +325,7 @@ def test_a_cancellation_leaves_nothing(client: ScriptedBackend, blocked: Blocked
     assert_nothing_is_left(client)
 
 
-@each_call
+@all_blocking_calls
 @pytest.mark.parametrize("step", ["confirmation", "read"])
 def test_a_timeout_leaves_nothing(client: ScriptedBackend, blocked: Blocked, step: str) -> None:
     deadline = client.now() + TIMEOUT

@@ -99,12 +99,12 @@ class Typed(TypedDict):
 def layers(model: Any, *below: Layer) -> Layers:
     """Return the layers of a model. Their attribute `unknown` collects the keys that are not fields."""
     unknown: list[str] = []
-    made = Layers(model, schema_of(model), below, unknown.append)
-    made.unknown = unknown  # type: ignore[attr-defined]  # for the test to look at
-    return made
+    result = Layers(model, schema_of(model), below, unknown.append)
+    result.unknown = unknown  # type: ignore[attr-defined]  # for the test to look at
+    return result
 
 
-def built(model: Any, **texts: str) -> Any:
+def build(model: Any, **texts: str) -> Any:
     """Return the model's value for these stored texts. In a name, "__" stands for a slash."""
     return layers(model).build({name.replace("__", "/"): text for name, text in texts.items()}).value
 

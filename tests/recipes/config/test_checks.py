@@ -21,7 +21,7 @@ from coord.recipes.config.checks import check_texts
 from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.schema import describe_rejection, schema_of
 from coord.recipes.config.sources import Layers, read_layers, schema_with_defaults
-from tests.recipes.config.models import Db, Everything, Level, Model, Tree, Typed, built
+from tests.recipes.config.models import Db, Everything, Level, Model, Tree, Typed, build
 
 pytestmark = pytest.mark.slow
 
@@ -95,7 +95,7 @@ TEXTS = st.sampled_from(WORDS) | st.text(max_size=4) | st.integers().map(str) | 
 
 
 @cache
-def process(model: Any) -> tuple[Layers, Any, list[str]]:
+def process_of(model: Any) -> tuple[Layers, Any, list[str]]:
     """Return the layers, the published schema and some paths of a model."""
     defaults = DEFAULTS if model is dict else None
     schema = schema_with_defaults(model, defaults)
@@ -106,7 +106,7 @@ def process(model: Any) -> tuple[Layers, Any, list[str]]:
 
 def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
     """Return whether the check and the process accept a value."""
-    layers, schema, _ = process(model)
+    layers, schema, _ = process_of(model)
 
     def accepts(call: Any, *arguments: Any) -> bool:
         try:
@@ -121,7 +121,7 @@ def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
 @settings(max_examples=300, deadline=None)
 @given(model=st.sampled_from(MODELS), text=TEXTS, data=st.data())
 def test_what_is_refused_would_be_rejected(model: Any, text: str, data: st.DataObject) -> None:
-    _, _, paths = process(model)
+    _, _, paths = process_of(model)
     path = data.draw(st.sampled_from(paths))
 
     check_accepts, process_accepts = verdicts(model, path, text)
@@ -130,7 +130,7 @@ def test_what_is_refused_would_be_rejected(model: Any, text: str, data: st.DataO
 
 
 def test_input_that_a_model_converts_is_not_refused() -> None:
-    _, _, paths = process(Converting)
+    _, _, paths = process_of(Converting)
     cases = [(path, text) for path in paths for text in WORDS]
 
     # (False, True) means that the check refuses a value that the process accepts.
@@ -198,7 +198,7 @@ def test_unknown_fields_are_warned_about() -> None:
 )
 def test_a_rejection_names_the_field_and_quotes_no_value(texts: dict[str, str]) -> None:
     with pytest.raises(ConfigInvalid) as rejection:
-        built(Everything, **texts)
+        build(Everything, **texts)
 
     text = describe_rejection(rejection.value, schema_of(Everything))
     assert text.startswith(next(iter(texts)).replace("__", "/"))
@@ -214,6 +214,6 @@ def test_a_rejection_omits_the_message_of_a_custom_error() -> None:
         password: Annotated[str, pydantic.AfterValidator(refuse)] = ""
 
     with pytest.raises(ConfigInvalid) as rejection:
-        built(Login, password="hunter2")
+        build(Login, password="hunter2")
 
     assert describe_rejection(rejection.value, schema_of(Login)) == "password: invalid value (weak)"

@@ -119,9 +119,9 @@ def test_unknown_keys_are_logged_once(server: Server, client: Client, caplog: py
 
 def test_reading_requires_an_open_configuration(client: Client) -> None:
     closed = config(client)
-    for look in (lambda: closed.current, lambda: closed.revision, lambda: closed.error, lambda: closed.origin("level")):
+    for read in (lambda: closed.current, lambda: closed.revision, lambda: closed.error, lambda: closed.origin("level")):
         with pytest.raises(UsageError, match="not open"):
-            look()
+            read()
 
     with closed, pytest.raises(UsageError, match="no field 'nothing'"):
         closed.origin("nothing")
@@ -230,9 +230,9 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
         catch_up(opened)
 
         # Run the background task that calls `on_change`.
-        _, tell = client.programs
+        _, run_callbacks = client.programs
         # As if it had been opened on an invalid state, with a last-good-state file.
-        run_blocking(tell(client))
+        run_blocking(run_callbacks(client))
 
     assert [change.new.level for change in reported] == [0, 2, 3]
     assert [change.error is None for change in reported] == [False, True, True]

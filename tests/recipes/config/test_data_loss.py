@@ -17,9 +17,9 @@ from tests.support.direct_backend import Sandbox
 
 @pytest.fixture
 def client() -> Client:
-    made = Client(Sandbox(), 1)
-    made.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"5"), Put(b"/app/name", b"production"))))
-    return made
+    client = Client(Sandbox(), 1)
+    client.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"5"), Put(b"/app/name", b"production"))))
+    return client
 
 
 def lose_data(client: Client, *backup: Put) -> None:

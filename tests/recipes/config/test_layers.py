@@ -21,8 +21,8 @@ from tests.recipes.config.models import Db, Everything, Model, Port, PydanticDb,
 
 def changed(texts: Mapping[str, str], changes: Any, model: Any = dict, current: Any = None) -> dict[str, str]:
     """Return the stored texts after applying `changes` to `texts`."""
-    shape = schema_of(model)
-    return apply_changes(texts, requested_values(changes, current, shape), shape)
+    schema = schema_of(model)
+    return apply_changes(texts, requested_values(changes, current, schema), schema)
 
 
 def test_fields_are_changed_one_by_one() -> None:
@@ -79,15 +79,15 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("APP_MAYBE", "environment")
     monkeypatch.setenv("APP_NOTHING", "ignored")
 
-    shape = schema_of(Everything)
-    made = layers(
+    schema = schema_of(Everything)
+    stack = layers(
         Everything,
-        read_defaults({"text": "default", "whole": 1}, shape),
-        read_file(file, shape),
-        read_environment("APP_", shape, {}),
+        read_defaults({"text": "default", "whole": 1}, schema),
+        read_file(file, schema),
+        read_environment("APP_", schema, {}),
     )
 
-    found = made.build({"maybe": "stored"})
+    found = stack.build({"maybe": "stored"})
 
     assert found.value.text == "default"
     assert found.value.whole == 2
@@ -108,9 +108,9 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
 def test_a_layer_hides_values_that_conflict_with_it() -> None:
     """A value over a record, a record over a value, and None over a record."""
     below = Layer("file", {"a": 1, "b/x": 1, "c/x": 1, "d": {}})
-    made = layers(dict, below)
+    stack = layers(dict, below)
 
-    assert made.build({"a/x": "2", "b": "2", "c/y": "2", "d/x": "2"}).value == {
+    assert stack.build({"a/x": "2", "b": "2", "c/y": "2", "d/x": "2"}).value == {
         "a": {"x": 2},
         "b": 2,
         "c": {"x": 1, "y": 2},
@@ -123,9 +123,9 @@ def test_a_layer_hides_values_that_conflict_with_it() -> None:
 
 
 def test_defaults_may_be_an_object_of_the_model() -> None:
-    shape = schema_of(Everything)
+    schema = schema_of(Everything)
     given = Everything(whole=5, db=Db("a"))
-    assert layers(Everything, read_defaults(given, shape)).build({}).value == given
+    assert layers(Everything, read_defaults(given, schema)).build({}).value == given
 
 
 @pytest.mark.parametrize(

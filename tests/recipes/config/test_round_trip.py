@@ -243,5 +243,5 @@ def test_settings_refuse_an_invalid_value_that_the_writer_overrides(
     assert writer.current.workers == 2
     assert writer.current.db.port == 2
 
-    assert [each.value for each in coord_client.range("/app/", prefix=True).items] == [b"3"]
+    assert [item.value for item in coord_client.range("/app/", prefix=True).items] == [b"3"]
     writer.close()

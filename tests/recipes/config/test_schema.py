@@ -28,7 +28,7 @@ from tests.recipes.config.models import (
     PydanticDb,
     Tree,
     Typed,
-    built,
+    build,
     layers,
 )
 
@@ -67,13 +67,13 @@ TEXTS = {
 @pytest.mark.parametrize("name", TEXTS)
 def test_values_are_converted_to_their_types(name: str) -> None:
     text, value = TEXTS[name]
-    found = getattr(built(Everything, **{name: text}), name)
+    found = getattr(build(Everything, **{name: text}), name)
     assert found == value
     assert type(found) is type(value) or isinstance(found, type(value))
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "says"),
+    ("name", "text", "message"),
     [
         ("whole", "1.5", "whole: .* valid integer"),
         ("truth", "perhaps", "truth: .* valid boolean"),
@@ -83,14 +83,14 @@ def test_values_are_converted_to_their_types(name: str) -> None:
         ("db", "5", "db is a nested model"),
     ],
 )
-def test_values_of_a_wrong_type_are_invalid(name: str, text: str, says: str) -> None:
-    with pytest.raises(ConfigInvalid, match=says):
-        built(Everything, **{name: text})
+def test_values_of_a_wrong_type_are_invalid(name: str, text: str, message: str) -> None:
+    with pytest.raises(ConfigInvalid, match=message):
+        build(Everything, **{name: text})
 
 
 def test_bytes_that_are_not_utf8_are_invalid() -> None:
     with pytest.raises(ConfigInvalid, match="text is not UTF-8 text"):
-        built(Everything, text=b"\xff".decode("utf-8", "surrogateescape"))
+        build(Everything, text=b"\xff".decode("utf-8", "surrogateescape"))
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_values_that_cannot_be_stored_are_refused(leaf: Leaf, value: Any) -> Non
 
 
 def test_a_pydantic_model_validates_itself() -> None:
-    found = built(
+    found = build(
         Model,
         text="5",
         whole="7",
@@ -155,31 +155,31 @@ def test_a_pydantic_model_validates_itself() -> None:
 def test_errors_name_the_field_and_not_the_value() -> None:
     """pydantic's error message contains the value, which would leak passwords into logs."""
     with pytest.raises(ConfigInvalid) as refusal:
-        built(Model, whole="101")
+        build(Model, whole="101")
     assert str(refusal.value) == "whole: is too large"
     assert isinstance(refusal.value.__cause__, pydantic.ValidationError)
 
 
 def test_secrets_are_stored_as_they_are() -> None:
-    shape = schema_of(Model)
-    assert apply_changes({}, {"secret": pydantic.SecretStr("abc")}, shape) == {"secret": "abc"}
-    assert apply_changes({}, requested_values({"secret": "12"}, None, shape), shape) == {"secret": "12"}
+    schema = schema_of(Model)
+    assert apply_changes({}, {"secret": pydantic.SecretStr("abc")}, schema) == {"secret": "abc"}
+    assert apply_changes({}, requested_values({"secret": "12"}, None, schema), schema) == {"secret": "12"}
 
 
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
 def test_a_pydantic_model_decides_about_unknown_fields(extra: Any) -> None:
     model = pydantic.create_model("Extra", __config__=pydantic.ConfigDict(extra=extra), known=(int, 0))
-    made = layers(model)
+    stack = layers(model)
 
     if extra == "forbid":
         with pytest.raises(ConfigInvalid, match="unknown: Extra"):
-            made.build({"unknown/x": "1"})
+            stack.build({"unknown/x": "1"})
         return
 
-    found = made.build({"known": "1", "unknown/x": "1"}).value
+    found = stack.build({"known": "1", "unknown/x": "1"}).value
     assert found.known == 1
     assert (found.model_extra or {}) == ({"unknown": {"x": 1}} if extra == "allow" else {})
-    assert made.unknown == ([] if extra == "allow" else ["unknown/x"])  # type: ignore[attr-defined]  # see above
+    assert stack.unknown == ([] if extra == "allow" else ["unknown/x"])  # type: ignore[attr-defined]  # see above
 
 
 def test_any_error_of_a_model_makes_the_values_invalid() -> None:
@@ -191,14 +191,14 @@ def test_any_error_of_a_model_makes_the_values_invalid() -> None:
             raise KeyError("no")
 
     with pytest.raises(ConfigInvalid, match="no"):
-        built(Picky)
+        build(Picky)
 
 
 def test_typed_dict() -> None:
-    assert built(Typed, text="a", whole="2") == {"text": "a", "whole": 2}
-    assert built(Typed, text="a") == {"text": "a"}
+    assert build(Typed, text="a", whole="2") == {"text": "a", "whole": 2}
+    assert build(Typed, text="a") == {"text": "a"}
     with pytest.raises(ConfigInvalid, match="text: Field required"):
-        built(Typed, whole="2")
+        build(Typed, whole="2")
 
 
 def test_fields_without_default_are_required() -> None:
@@ -207,17 +207,17 @@ def test_fields_without_default_are_required() -> None:
         x: int
 
     with pytest.raises(ConfigInvalid, match="x"):
-        built(Needs)
+        build(Needs)
 
 
 def test_a_model_that_contains_itself() -> None:
-    shape = schema_of(Tree)
-    assert built(Tree, name="a", below='{"name":"b"}') == Tree("a", Tree("b"))
-    assert isinstance(find_field(shape, "below"), Leaf)
+    schema = schema_of(Tree)
+    assert build(Tree, name="a", below='{"name":"b"}') == Tree("a", Tree("b"))
+    assert isinstance(find_field(schema, "below"), Leaf)
 
 
 def test_dict_accepts_everything() -> None:
-    assert built(dict, level="debug", db__host="a", db__port="5", on="true") == {
+    assert build(dict, level="debug", db__host="a", db__port="5", on="true") == {
         "level": "debug",
         "db": {"host": "a", "port": 5},
         "on": True,
@@ -232,7 +232,7 @@ def test_other_models_are_refused(model: Any) -> None:
 
 
 def test_values_are_read_only() -> None:
-    found = built(dict, a="[1]", b__c="2")
+    found = build(dict, a="[1]", b__c="2")
 
     for change in (
         lambda: found.update({"x": 1}),
@@ -257,17 +257,17 @@ def test_values_are_read_only() -> None:
 
 
 def test_a_record_may_be_one_json_object_and_keys_take_precedence() -> None:
-    found = built(Everything, db='{"host":"a","port":1}', db__port="2")
+    found = build(Everything, db='{"host":"a","port":1}', db__port="2")
     assert found.db == Db("a", Port(2))
-    assert built(dict, db='{"host":"a","port":1}', db__port="2") == {"db": {"host": "a", "port": 2}}
+    assert build(dict, db='{"host":"a","port":1}', db__port="2") == {"db": {"host": "a", "port": 2}}
 
 
 def test_a_value_with_fields_below_is_invalid() -> None:
     with pytest.raises(ConfigInvalid, match="db/host is below"):
-        built(dict, db="5", db__host="a")
+        build(dict, db="5", db__host="a")
 
 
 def test_a_key_below_a_single_value_is_unknown() -> None:
-    made = layers(Everything)
-    made.build({"whole": "1", "whole/x": "2", "nothing": "3"})
-    assert made.unknown == ["nothing", "whole/x"]  # type: ignore[attr-defined]  # see above
+    stack = layers(Everything)
+    stack.build({"whole": "1", "whole/x": "2", "nothing": "3"})
+    assert stack.unknown == ["nothing", "whole/x"]  # type: ignore[attr-defined]  # see above

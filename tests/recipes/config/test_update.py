@@ -122,7 +122,7 @@ def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
 
 def test_a_conflict_between_reading_and_writing(server: Server, client: Client) -> None:
     with config(client) as opened:
-        interfere(client, lambda: server.server.put(b"/app/name", b"other"))
+        before_next_write(client, lambda: server.server.put(b"/app/name", b"other"))
         with pytest.raises(ConfigConflict):
             opened.update({"level": 2})
 
@@ -130,24 +130,24 @@ def test_a_conflict_between_reading_and_writing(server: Server, client: Client) 
 
 
 def test_a_function_is_called_again_after_a_conflict(server: Server, client: Client) -> None:
-    interfere(client, lambda: server.server.put(b"/app/level", b"10"))
+    before_next_write(client, lambda: server.server.put(b"/app/level", b"10"))
     with config(client) as opened:
         assert opened.update(lambda now: {"level": now.level + 1}).new.level == 11
 
         catch_up(opened)
-        interfere(client, lambda: server.server.put(b"/app/name", b"x"))
+        before_next_write(client, lambda: server.server.put(b"/app/name", b"x"))
         assert opened.update(lambda now: Settings(now.level + 1, now.name)).new == Settings(12, "x")
 
 
-def interfere(client: Client, act: Callable[[], object]) -> None:
+def before_next_write(client: Client, act: Callable[[], object]) -> None:
     """Run a callback before the next write arrives."""
-    plain = client._commit
+    original = client._commit
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         if request.writes:
-            client._commit = plain  # type: ignore[method-assign]  # it happens only once
+            client._commit = original  # type: ignore[method-assign]  # it happens only once
             act()
-        return await plain(request, deadline=deadline)
+        return await original(request, deadline=deadline)
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
 
@@ -206,7 +206,7 @@ def test_large_states_are_one_transaction(server: Server, client: Client) -> Non
     assert opened.update({name: value + 1 for name, value in many.items()}).revision == 3
 
     # Another client deletes a field between the read and the write.
-    interfere(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/f0200"),))))
+    before_next_write(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/f0200"),))))
     change = opened.update(lambda now: {"f0200": now.get("f0200", 5) + 1})
     assert change.revision == 5
     assert change.new["f0200"] == 6, "a field that changes is always compared"
@@ -216,14 +216,14 @@ def test_large_states_are_one_transaction(server: Server, client: Client) -> Non
 
 def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> None:
     config(client).update({"level": 1, "name": "x"})
-    interfere(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/name"),))))
+    before_next_write(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/name"),))))
     assert config(client).update(lambda now: {"level": len(now.name) + 5}).new == Settings(5)
 
 
-# --- lost answers
+# --- lost responses
 
 
-def made(client: Client, keep: int = 100) -> Update:
+def new_update(client: Client, keep: int = 100) -> Update:
     """Return an update of "/app" with 20 s for its retries."""
     return Update(key_ranges(), ChangeMetadata("me", "me", 0.0), keep, Retrier(client, client.now() + 20))
 
@@ -233,15 +233,15 @@ def count_up(found: Any) -> dict[str, str]:
     return {**found.texts, "level": str(int(found.texts.get("level", "0")) + 1)}
 
 
-def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
+def lose_response(client: Client, and_then: Callable[[], object] = str) -> None:
     """Apply the next write, lose its response, and then call `and_then`."""
-    plain = client._commit
+    original = client._commit
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         if not request.writes:
-            return await plain(request, deadline=deadline)
-        client._commit = plain  # type: ignore[method-assign]  # it happens only once
-        await plain(request, deadline=deadline)
+            return await original(request, deadline=deadline)
+        client._commit = original  # type: ignore[method-assign]  # it happens only once
+        await original(request, deadline=deadline)
         and_then()
         raise OutcomeUnknown("connection lost")
 
@@ -250,24 +250,24 @@ def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
 
 def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, client: Client) -> None:
     """The other entry has the number that our own entry had in an earlier attempt."""
-    plain = client._commit
+    original = client._commit
     writes: list[Txn] = []
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         """Lose the first write while another client writes, and lose the response to the third."""
         if not request.writes:
-            return await plain(request, deadline=deadline)
+            return await original(request, deadline=deadline)
         writes.append(request)
         if len(writes) == 1:
             server.server.put(b"/app/level", b"7")
             raise OutcomeUnknown("lost, and never arrives")
-        answer = await plain(request, deadline=deadline)
+        response = await original(request, deadline=deadline)
         if len(writes) == 3:
             raise OutcomeUnknown("the answer is lost")
-        return answer
+        return response
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
-    written = run_blocking(made(client).apply(count_up))
+    written = run_blocking(new_update(client).apply(count_up))
 
     assert written.before == {"level": "7"}
     assert written.after == {"level": "8"}
@@ -276,8 +276,8 @@ def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, 
 
 
 def test_a_lost_response_is_found_although_others_wrote_since(server: Server, client: Client) -> None:
-    lose_answer(client, lambda: config(client).update(lambda now: {"level": now.level + 1}))
-    written = run_blocking(made(client).apply(count_up))
+    lose_response(client, lambda: config(client).update(lambda now: {"level": now.level + 1}))
+    written = run_blocking(new_update(client).apply(count_up))
 
     assert written.revision == 2
     assert written.after == {"level": "1"}
@@ -286,16 +286,16 @@ def test_a_lost_response_is_found_although_others_wrote_since(server: Server, cl
 
 def test_a_short_history_leaves_the_outcome_unknown(server: Server, client: Client) -> None:
     other = config(client, keep=1)
-    lose_answer(client, lambda: other.update(lambda now: {"level": now.level + 1}))
+    lose_response(client, lambda: other.update(lambda now: {"level": now.level + 1}))
 
     with pytest.raises(OutcomeUnknown, match="too short"):
-        run_blocking(made(client).apply(count_up))
+        run_blocking(new_update(client).apply(count_up))
 
 
 def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
     """A key that made the first request fail is deleted again, so that a delayed copy of the request succeeds."""
     late: list[Txn] = []
-    plain = client._commit
+    original = client._commit
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         if request.writes and not late:
@@ -306,11 +306,11 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
             server.server.txn(Txn(then=(Delete(b"/app/name"),)))
             assert server.server.txn(late[0]).succeeded
             late.append(request)
-        return await plain(request, deadline=deadline)
+        return await original(request, deadline=deadline)
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
 
-    assert run_blocking(made(client).apply(count_up)).after == {"level": "1"}
+    assert run_blocking(new_update(client).apply(count_up)).after == {"level": "1"}
 
     assert stored(server) == {"/app/level": b"1"}
     assert len(run_blocking(read_history(client, key_ranges(), None))) == 1
@@ -328,7 +328,7 @@ def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, cl
     commits: list[Txn] = []
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
     with pytest.raises(OutcomeUnknown, match=r"may (or may not )?have been"):
-        run_blocking(made(client).apply(count_up))
+        run_blocking(new_update(client).apply(count_up))
 
 
 def test_requests_that_cannot_have_arrived_end_with_a_timeout(server: Server, client: Client) -> None:
@@ -368,16 +368,16 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
     opened.update({"name": DEFAULT})
 
     found = opened.history()
-    assert [(each.revision, each.author, each.changed) for each in found] == [
+    assert [(entry.revision, entry.author, entry.changed) for entry in found] == [
         (2, "", ("level",)),
         (3, "me", ("level", "name")),
         (4, "", ("level",)),
         (5, "me", ("name",)),
         (6, "me", ("name",)),
     ]
-    assert [dict(each.texts) for each in found[:2]] == [{"level": "1"}, {"level": "2", "name": "a"}]
+    assert [dict(entry.texts) for entry in found[:2]] == [{"level": "1"}, {"level": "2", "name": "a"}]
 
-    assert [(each.field, each.before, each.after) for each in opened.diff(2, 3)] == [
+    assert [(change.field, change.before, change.after) for change in opened.diff(2, 3)] == [
         ("level", "1", "2"),
         ("name", None, "a"),
     ]

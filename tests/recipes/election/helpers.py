@@ -19,9 +19,9 @@ class Client(DirectBackend):
 
 def client_of(sandbox: Sandbox) -> Client:
     """Add a client to the sandbox."""
-    made = Client(sandbox, len(sandbox.clients) + 1)
-    sandbox.clients.append(made)
-    return made
+    client = Client(sandbox, len(sandbox.clients) + 1)
+    sandbox.clients.append(client)
+    return client
 
 
 def keys(sandbox: Sandbox) -> list[bytes]:

@@ -135,11 +135,11 @@ def test_resigning_sets_lost_before_the_key_is_deleted(monkeypatch: pytest.Monke
     client = client_of(sandbox)
     leader = Election(client, "cron").campaign("a")
     seen: list[tuple[bool, int]] = []
-    plain = client.withdraw
+    original = client.withdraw
 
     async def withdraw(*tickets: Any) -> bool:
         seen.append((leader.ended.is_set(), len(keys(sandbox))))
-        return await plain(*tickets)
+        return await original(*tickets)
 
     monkeypatch.setattr(client, "withdraw", withdraw)
     assert leader.resign()
@@ -180,7 +180,7 @@ def test_candidates_are_listed_in_order() -> None:
     sandbox.server.put(b"cron/12", b"not a candidate either: it has no lease")
 
     found = election.candidates()
-    assert [each.text for each in found] == ["a", "b"]
+    assert [candidate.text for candidate in found] == ["a", "b"]
     assert found[0].id == leader.key.decode().removeprefix("cron/")
     assert found[0].term < found[1].term
 
@@ -208,16 +208,16 @@ def test_observing_reports_each_change_once() -> None:
 # --- reports
 
 
-def reported(election: Election, *, until: int, **arguments: Any) -> list[RoleReport]:
+def reports_of(election: Election, *, until: int, **arguments: Any) -> list[RoleReport]:
     """Campaign, and return the first `until` reports."""
-    return [each.report for each in itertools.islice(election.transitions("me", **arguments), until)]
+    return [transition.report for transition in itertools.islice(election.transitions("me", **arguments), until)]
 
 
 def test_a_leader_reports_at_half_the_ttl() -> None:
     sandbox = Sandbox()
     before = sandbox.clock.now()
 
-    received = reported(Election(client_of(sandbox), "cron", ttl=10), until=3)
+    received = reports_of(Election(client_of(sandbox), "cron", ttl=10), until=3)
 
     assert received == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
     assert sandbox.clock.now() == pytest.approx(before + 10)
@@ -263,7 +263,7 @@ def test_a_follower_that_stops_iterating_leaves_the_queue() -> None:
     sandbox = Sandbox()
     held = Election(client_of(sandbox), "cron").campaign("other")
 
-    assert reported(Election(client_of(sandbox), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
+    assert reports_of(Election(client_of(sandbox), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
     assert keys(sandbox) == [held.key]
 
 
@@ -318,7 +318,7 @@ def test_an_unrelated_not_owner_error_is_not_taken_for_a_loss() -> None:
         job()
 
 
-class Inline(DirectBackend):
+class InlineClient(DirectBackend):
     """Background tasks run to completion immediately."""
 
     def _background(self, program: Any, *, name: str) -> Any:
@@ -330,7 +330,7 @@ class Inline(DirectBackend):
 @pytest.mark.parametrize("control", ["start", "run"])
 def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
-    client = Inline(sandbox, 1)
+    client = InlineClient(sandbox, 1)
     calls = list[tuple[float, int]]()
 
     @Election(client, "cron", ttl=600).leader_only
@@ -355,7 +355,7 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
 
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
-    client = Inline(Sandbox(), 1)
+    client = InlineClient(Sandbox(), 1)
     led = list[Leadership]()
 
     # These errors of the next two requests are temporary.

@@ -19,29 +19,31 @@ from coord.recipes.locks.permits import Demand
 from tests.support.direct_backend import Sandbox
 
 
-def items(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValue]:
+def queue_entries(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValue]:
     """Return queue entries for these owners, in order. In a read/write lock, lowercase owners are readers."""
     found = []
-    for at, owner in enumerate(owners, 1):
+    for revision, owner in enumerate(owners, 1):
         start = below_readers if owner.islower() else below
         value = json.dumps({"host": "h", "pid": 1, "task": owner.upper()}).encode()
-        found.append(KeyValue(start + b"/1-%d" % at, value, at, at, 1, 1))
+        found.append(KeyValue(start + b"/1-%d" % revision, value, revision, revision, 1, 1))
     return found
 
 
 def lock(name: str, owners: str) -> LockState:
     """Return a lock whose queue has one owner for each letter. The first one holds it."""
-    return LockState(name, "lock", tuple(lock_contenders(items(owners, name.encode()))))
+    return LockState(name, "lock", tuple(lock_contenders(queue_entries(owners, name.encode()))))
 
 
 def rwlock(name: str, owners: str) -> LockState:
     key = name.encode()
-    return LockState(name, "rwlock", tuple(rwlock_contenders(key, items(owners, writers_of(key), readers_of(key)))))
+    return LockState(
+        name, "rwlock", tuple(rwlock_contenders(key, queue_entries(owners, writers_of(key), readers_of(key))))
+    )
 
 
 def semaphore(name: str, permits: int, owners: str) -> LockState:
     """Return a semaphore whose queue has one owner for each letter."""
-    entries = items(owners, permits_of(name.encode()))
+    entries = queue_entries(owners, permits_of(name.encode()))
     places = [entry._replace(value=Demand(permits).add_to(entry.value)) for entry in entries]
     return LockState(name, "semaphore", tuple(semaphore_contenders(places)), permits)
 
@@ -55,9 +57,9 @@ def edges(*locks: LockState) -> list[tuple[str, str]]:
     return [(letter(wait.waiter), "".join(map(letter, wait.blockers))) for wait in LockGraph(1, locks).waits()]
 
 
-def circles(*locks: LockState) -> list[str]:
+def cycles(*locks: LockState) -> list[str]:
     """Return each deadlock as the letters of its waiters."""
-    return ["".join(letter(wait.waiter) for wait in circle) for circle in LockGraph(1, locks).cycles()]
+    return ["".join(letter(wait.waiter) for wait in cycle) for cycle in LockGraph(1, locks).cycles()]
 
 
 @pytest.mark.parametrize(
@@ -87,22 +89,22 @@ def test_who_waits_for_whom() -> None:
 
 
 def test_cycles() -> None:
-    assert circles(lock("a", "AB"), lock("b", "BA")) == ["AB"]
-    assert circles(lock("a", "AB"), lock("b", "BC"), lock("c", "CA")) == ["ACB"]
-    assert circles(lock("a", "AB"), lock("b", "BC")) == []
-    assert circles(lock("a", "AA")) == ["A"], "a holder that waits for its own lock is deadlocked"
-    assert circles(rwlock("a", "aA")) == ["A"], "a reader that waits for the write lock is deadlocked"
-    assert circles(rwlock("a", "aB"), lock("b", "BA")) == ["AB"]
+    assert cycles(lock("a", "AB"), lock("b", "BA")) == ["AB"]
+    assert cycles(lock("a", "AB"), lock("b", "BC"), lock("c", "CA")) == ["ACB"]
+    assert cycles(lock("a", "AB"), lock("b", "BC")) == []
+    assert cycles(lock("a", "AA")) == ["A"], "a holder that waits for its own lock is deadlocked"
+    assert cycles(rwlock("a", "aA")) == ["A"], "a reader that waits for the write lock is deadlocked"
+    assert cycles(rwlock("a", "aB"), lock("b", "BA")) == ["AB"]
 
 
 def test_a_cycle_through_a_waiter_that_holds_nothing_there() -> None:
     # C waits behind B, which waits for A, which waits for what C holds.
-    assert circles(lock("a", "ABC"), lock("c", "CA")) == ["ACB"]
+    assert cycles(lock("a", "ABC"), lock("c", "CA")) == ["ACB"]
 
 
 def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
-    assert circles(semaphore("s", 2, "ABC"), lock("c", "CA")) == [], "holder B is not blocked"
-    assert circles(semaphore("s", 2, "ABC"), lock("c", "CAB")) == ["AC"]
+    assert cycles(semaphore("s", 2, "ABC"), lock("c", "CA")) == [], "holder B is not blocked"
+    assert cycles(semaphore("s", 2, "ABC"), lock("c", "CAB")) == ["AC"]
 
 
 def test_str_of_a_wait() -> None:
@@ -124,17 +126,17 @@ def test_it_is_read_at_one_revision() -> None:
         client.requests.clear()
         graph = run_blocking(read_graph(client, "shop/", None))
 
-        assert [(each.name, each.kind, each.permits) for each in graph.locks] == [
+        assert [(state.name, state.kind, state.permits) for state in graph.locks] == [
             ("shop/a", "lock", 0),
             ("shop/b", "rwlock", 0),
             ("shop/c", "semaphore", 2),
         ]
-        assert all(len(each.holders) == 1 for each in graph.locks)
+        assert all(len(state.holders) == 1 for state in graph.locks)
         assert graph.revision == sandbox.server.machine.revision
         assert len(client.requests) == 4  # three ranges, and their queue entries
 
         whole_graph = run_blocking(read_graph(client, "", None))
-        assert {each.name for each in whole_graph.locks} == {"shop/a", "shop/b", "shop/c", "other"}
+        assert {state.name for state in whole_graph.locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
 
 def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
@@ -169,17 +171,17 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
     client = sandbox.client()
     held = Lock(client, "shop/a").acquire()
     sandbox.server.put(b"shop/b", b"")
-    plain = client.range
+    original = client.range
 
-    async def compacted(request: object, **rest: object) -> object:
+    async def read_and_compact(request: object, **rest: object) -> object:
         """Compact the revision of the first page, before the second page is read."""
-        client.range = plain  # type: ignore[method-assign]  # the first read only
-        answer = await plain(request, **rest)  # type: ignore[arg-type]  # as it came
+        client.range = original  # type: ignore[method-assign]  # the first read only
+        response = await original(request, **rest)  # type: ignore[arg-type]  # as it came
         sandbox.server.put(b"x", b"")
         sandbox.server.compact()
-        return answer
+        return response
 
-    client.range = compacted  # type: ignore[method-assign,assignment]  # the network between
+    client.range = read_and_compact  # type: ignore[method-assign,assignment]  # the network between
     graph = run_blocking(read_graph(client, "shop/", None))
 
     assert graph.locks[0].contenders[0].key == held.key
@@ -196,4 +198,4 @@ def test_a_number_of_permits_that_is_invalid_hides_nobody(stored: bytes) -> None
 
         graph = run_blocking(read_graph(client, "pool", None))
         assert graph.waits() == []
-        assert [each.holds for each in pool.contenders()] == [True]
+        assert [contender.holds for contender in pool.contenders()] == [True]

@@ -28,7 +28,7 @@ def keys(sandbox: Sandbox, name: bytes = b"stock") -> list[bytes]:
     return sorted(sandbox.server.keys(name + b"/"))
 
 
-# --- taking and giving back
+# --- acquiring and releasing
 
 
 def test_uncontended_it_takes_two_requests() -> None:
@@ -59,12 +59,12 @@ def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.Monk
     client = Sandbox().client()
     ticket = client.ticket
 
-    def paused(session: Any, *args: Any, **kwargs: Any) -> Any:
+    def ticket_after_pause(session: Any, *args: Any, **kwargs: Any) -> Any:
         monkeypatch.undo()
         session.retire(client.now(), client.now())
         return ticket(session, *args, **kwargs)
 
-    monkeypatch.setattr(client, "ticket", paused)
+    monkeypatch.setattr(client, "ticket", ticket_after_pause)
     assert Lock(client, "stock").acquire().release()
 
 
@@ -229,7 +229,7 @@ def test_a_write_that_does_not_wait_has_a_moment() -> None:
     assert held.put("k", "v", timeout=timedelta(0)).succeeded
 
 
-# --- not getting it
+# --- timeouts and errors
 
 
 def test_a_timeout_leaves_no_key() -> None:
@@ -288,7 +288,7 @@ def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -
     client = sandbox.client()
 
     with caplog.at_level(logging.WARNING, logger="coord.lock"), Lock(client, "stock") as held:
-        assert [each.key for each in Lock(client, "stock").contenders()] == [held.key]
+        assert [contender.key for contender in Lock(client, "stock").contenders()] == [held.key]
 
     assert not caplog.records, "application keys under a lock's name must not cause a warning"
 
@@ -306,7 +306,7 @@ def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> No
     assert Lock(second, "stock").acquire().state is LeaseState.HELD
 
 
-# --- who is there
+# --- listing contenders
 
 
 def test_contenders_stand_in_order_and_say_who_they_are() -> None:
@@ -342,7 +342,7 @@ def test_the_stored_owner_is_json() -> None:
     assert set(json.loads(stored)) == {"host", "pid", "task", "since", "client"}
 
 
-# --- why it was not won
+# --- the errors of a failed acquisition
 
 
 REFUSED = "cannot connect: Connection refused (a:1)"
@@ -372,14 +372,14 @@ def test_the_holder_is_named(timeout: float) -> None:
     with Lock(holder, "stock"), pytest.raises(LockTimeout) as caught:
         Lock(waiter, "stock", timeout=timeout).acquire()
 
-    late = caught.value
-    assert late.name == "stock"
-    assert late.host == socket.gethostname()
-    assert late.pid == os.getpid()
-    assert late.since > 1_600_000_000
-    assert late.holder == f"{threading.current_thread().name} on {late.host} (pid {late.pid})"
-    assert str(late).startswith(
-        f"'stock' was not acquired in time; it is held by {late.holder}, which requested it at 20"
+    error = caught.value
+    assert error.name == "stock"
+    assert error.host == socket.gethostname()
+    assert error.pid == os.getpid()
+    assert error.since > 1_600_000_000
+    assert error.holder == f"{threading.current_thread().name} on {error.host} (pid {error.pid})"
+    assert str(error).startswith(
+        f"'stock' was not acquired in time; it is held by {error.holder}, which requested it at 20"
     )
 
 

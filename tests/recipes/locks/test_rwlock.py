@@ -35,11 +35,11 @@ def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
 def test_contenders_report_their_mode_and_whether_they_hold() -> None:
     # A queue of two readers, a writer and another reader.
     items = [
-        KeyValue(b"coord/rwlocks/n/%s/1-%d" % (kind, at), b"", at, at, 1, 1)
-        for at, kind in enumerate(b"r r w r".split(), 5)
+        KeyValue(b"coord/rwlocks/n/%s/1-%d" % (kind, revision), b"", revision, revision, 1, 1)
+        for revision, kind in enumerate(b"r r w r".split(), 5)
     ]
 
-    assert [(each.position, each.mode, each.holds) for each in rwlock_contenders(b"n", items)] == [
+    assert [(contender.position, contender.mode, contender.holds) for contender in rwlock_contenders(b"n", items)] == [
         (0, "read", True),
         (1, "read", True),
         (2, "write", False),
@@ -47,4 +47,4 @@ def test_contenders_report_their_mode_and_whether_they_hold() -> None:
     ]
 
     # Without the first two readers, the writer holds the lock.
-    assert [each.holds for each in rwlock_contenders(b"n", items[2:])] == [True, False]
+    assert [contender.holds for contender in rwlock_contenders(b"n", items[2:])] == [True, False]

@@ -9,10 +9,6 @@ from coord.recipes._blocking.locks.semaphore import Semaphore
 from tests.support.direct_backend import Sandbox
 
 
-def places(sandbox: Sandbox) -> list[bytes]:
-    return sandbox.server.keys(b"coord/semaphores/pool/places/")
-
-
 def test_as_many_as_there_are_permits() -> None:
     sandbox = Sandbox()
     pool = Semaphore(sandbox.client(), "pool", 2)
@@ -20,8 +16,8 @@ def test_as_many_as_there_are_permits() -> None:
     with pool as one, Semaphore(sandbox.client(), "pool", 2) as two:
         assert two.fence > one.fence
         assert pool.acquire(blocking=False) is False
-        assert [each.holds for each in pool.contenders()] == [True, True]
-        assert {each.mode for each in pool.contenders()} == {"permit"}
+        assert [contender.holds for contender in pool.contenders()] == [True, True]
+        assert {contender.mode for contender in pool.contenders()} == {"permit"}
 
     assert sandbox.server.keys(b"") == []
     assert repr(one).startswith("<Permit 'pool' RELEASED")

@@ -33,17 +33,17 @@ def moved(before: dict[int, str], after: dict[int, str]) -> int:
 
 
 def test_shares_are_equal_and_few_shards_move() -> None:
-    chance = random.Random(7)
+    rng = random.Random(7)
     for _ in range(300):
-        shards = chance.choice((1, 5, 16, 64))
-        members = [f"m{number}" for number in range(chance.randrange(1, 9))]
+        shards = rng.choice((1, 5, 16, 64))
+        members = [f"m{number}" for number in range(rng.randrange(1, 9))]
         owners = assign_shards(members, {}, shards)
         for _ in range(4):
             # A member joins or leaves.
-            if chance.random() < 0.5 or len(members) == 1:
-                members.append(f"m{len(members)}-{chance.random()}")
+            if rng.random() < 0.5 or len(members) == 1:
+                members.append(f"m{len(members)}-{rng.random()}")
             else:
-                members.remove(chance.choice(members))
+                members.remove(rng.choice(members))
             after = assign_shards(members, owners, shards)
 
             # The shares differ by at most one.
@@ -77,7 +77,7 @@ class Member:
         del self.client.programs[1:]
 
 
-def opened(sandbox: Sandbox, number: int, shards: int = 4, **options: Any) -> tuple[Partitioner, Member]:
+def join_group(sandbox: Sandbox, number: int, shards: int = 4, **options: Any) -> tuple[Partitioner, Member]:
     """Join the group "orders" with a new client."""
     member = Member(sandbox, number)
     return Partitioner(member.client, "orders", shards, **options).__enter__(), member
@@ -131,11 +131,11 @@ def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:
 
 def test_shards_are_released_after_the_grace_period() -> None:
     sandbox = Sandbox()
-    first, its = opened(sandbox, 1, on_release=lambda shards: None, grace=3)
+    first, member = join_group(sandbox, 1, on_release=lambda shards: None, grace=3)
     kept = first.owned[3]
 
     # A second member joins. The first one's `on_release` has not run, so it keeps the shard for the grace period.
-    second, _ = opened(sandbox, 2)
+    second, _ = join_group(sandbox, 2)
     catch_up(first)
     kept.check()
     assert 0 < kept.remaining() <= 3
@@ -145,19 +145,19 @@ def test_shards_are_released_after_the_grace_period() -> None:
         kept.check()
 
     # The first member's background work deletes the keys.
-    its.client.keep()
+    member.client.keep()
     catch_up(second)
     assert sorted(second.owned) == [2, 3]
-    its.release()
+    member.release()
 
 
 def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
-    first, its = opened(sandbox, 1, on_release=lambda shards: 1 // 0)
+    first, member = join_group(sandbox, 1, on_release=lambda shards: 1 // 0)
 
-    second, _ = opened(sandbox, 2)
+    second, _ = join_group(sandbox, 2)
     catch_up(first)
-    its.release()
+    member.release()
 
     assert "on_release of 'orders' failed" in caplog.text
     catch_up(second)
@@ -166,7 +166,7 @@ def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixtur
 
 def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
     sandbox = Sandbox()
-    part, _ = opened(sandbox, 1)
+    part, _ = join_group(sandbox, 1)
     shard = part.owned[1]
 
     sandbox.server.txn(Txn(then=(Delete(shard.key),)))
@@ -185,9 +185,9 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     reported: list[int] = []
 
     # Three members use 4 shards, and one uses 6.
-    old = [opened(sandbox, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
-    old += [opened(sandbox, 2), opened(sandbox, 3)]
-    new = [opened(sandbox, 4, shards=6)]
+    old = [join_group(sandbox, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
+    old += [join_group(sandbox, 2), join_group(sandbox, 3)]
+    new = [join_group(sandbox, 4, shards=6)]
     parts = [part for part, _ in old + new]
 
     def owned() -> list[int]:
@@ -205,7 +205,7 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     assert owned() == [2, 2, 0], "the existing members must keep their shards"
 
     # Once most members use 6 shards, the group switches.
-    new += [opened(sandbox, 5, shards=6), opened(sandbox, 6, shards=6)]
+    new += [join_group(sandbox, 5, shards=6), join_group(sandbox, 6, shards=6)]
     parts += [part for part, _ in new[1:]]
     assert owned() == [0, 0, 0, 0, 0], "the first one has not finished with its shards"
 
@@ -224,13 +224,13 @@ def test_foreign_keys_are_ignored() -> None:
     sandbox.server.put(GROUP + b"shards/4/x/1-1", b"y")
     sandbox.server.put(GROUP + b"shards/4/1", b"y")
 
-    part, _ = opened(sandbox, 1)
+    part, _ = join_group(sandbox, 1)
     assert sorted(part.owned) == [0, 1, 2, 3]
 
 
 def test_changes() -> None:
     sandbox = Sandbox()
-    part, _ = opened(sandbox, 1, shards=1)
+    part, _ = join_group(sandbox, 1, shards=1)
     changes = part.changes()
 
     first = next(changes)
@@ -244,33 +244,33 @@ def test_changes() -> None:
 
 def test_requests() -> None:
     sandbox = Sandbox()
-    _, its = opened(sandbox, 1)
+    _, member = join_group(sandbox, 1)
 
     # Two reads and a claim for each shard. The keeper puts the member's key.
-    assert len(its.client.requests) == 2 + 4
+    assert len(member.client.requests) == 2 + 4
 
 
 @pytest.fixture
 def plans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The number of members at each call of `assign_shards`."""
-    made: list[int] = []
+    member_counts: list[int] = []
 
     def counted(members: Collection[str], owners: Mapping[int, str], shards: int) -> dict[int, str]:
-        made.append(len(members))
+        member_counts.append(len(members))
         return assign_shards(members, owners, shards)
 
     monkeypatch.setattr(partitioner, "assign_shards", counted)
-    return made
+    return member_counts
 
 
 @pytest.mark.slow
 def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[int]) -> None:
     sandbox = Sandbox()
-    first, _ = opened(sandbox, 1, shards=500)
+    first, _ = join_group(sandbox, 1, shards=500)
     catch_up(first)
     assert len(plans) <= 2, "expected one plan for joining, and one for the member's own claims"
 
-    second, _ = opened(sandbox, 2, shards=500)
+    second, _ = join_group(sandbox, 2, shards=500)
     for part in (first, second, first, second):
         catch_up(part)
 
@@ -281,41 +281,41 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
 
 def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.MonkeyPatch) -> None:
     sandbox = Sandbox()
-    part, its = opened(sandbox, 1)
+    part, member = join_group(sandbox, 1)
     catch_up(part)
     taken = part.owned[1]
 
     sandbox.server.txn(Txn(then=(Delete(taken.key),)))
-    arrive = its.client.hub.arrive
-    news = iter(range(100))
+    arrive = member.client.hub.arrive
+    remaining = iter(range(100))
 
     def one_more() -> None:
         """Deliver another irrelevant event with every poll."""
-        assert next(news, None) is not None, "the member keeps reading events instead of rebalancing"
+        assert next(remaining, None) is not None, "the member keeps reading events instead of rebalancing"
         sandbox.server.put(GROUP + b"members/x", b"?")
         arrive()
 
-    monkeypatch.setattr(its.client.hub, "arrive", one_more)
+    monkeypatch.setattr(member.client.hub, "arrive", one_more)
     following: Any = part._following
     changes = run_blocking(following.follower.next(None))
 
     assert [(change.gained, change.shard.number) for change in changes] == [(False, 1), (True, 1)]
 
 
-class Slow(Client):
+class SlowClient(Client):
     """Every claim takes a tenth of a second."""
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
-        answer = await super()._commit(request, deadline=deadline)
+        response = await super()._commit(request, deadline=deadline)
         self.sandbox.clock.move_to(self.now() + 0.1)
-        return answer
+        return response
 
 
 def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
     sandbox = Sandbox()
     began = sandbox.clock.now()
 
-    part = Partitioner(Slow(sandbox, 1), "orders", 40, timeout=2).__enter__()
+    part = Partitioner(SlowClient(sandbox, 1), "orders", 40, timeout=2).__enter__()
     assert sandbox.clock.now() - began < 2.2
     assert 15 <= len(part.owned) <= 20
 
@@ -325,8 +325,8 @@ def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
 
 def test_long_series_of_claims_are_interrupted() -> None:
     sandbox = Sandbox()
-    first, _ = opened(sandbox, 1, shards=40)
-    second = Partitioner(Slow(sandbox, 2), "orders", 40).__enter__()
+    first, _ = join_group(sandbox, 1, shards=40)
+    second = Partitioner(SlowClient(sandbox, 2), "orders", 40).__enter__()
 
     # The first member leaves, so the second has 40 shards to claim, at 0.1 s each.
     close(first)
@@ -340,20 +340,20 @@ def test_long_series_of_claims_are_interrupted() -> None:
 
 def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
     sandbox = Sandbox()
-    first, _ = opened(sandbox, 1)
-    second, _ = opened(sandbox, 2)
+    first, _ = join_group(sandbox, 1)
+    second, _ = join_group(sandbox, 2)
     catch_up(first)
     catch_up(second)
 
     close(first)
     state = Shard.state
 
-    def looked_at(shard: Shard) -> LeaseState:
+    def state_after_claims(shard: Shard) -> LeaseState:
         monkeypatch.setattr(Shard, "state", state)
         catch_up(second)  # as another thread might, in the middle of the read
         return shard.state
 
-    monkeypatch.setattr(Shard, "state", property(looked_at))
+    monkeypatch.setattr(Shard, "state", property(state_after_claims))
 
     # The first read is interrupted by the claims, and still returns the earlier state.
     assert sorted(second.owned) == [2, 3]

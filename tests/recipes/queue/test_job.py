@@ -164,7 +164,7 @@ def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
     with mail.take():
         orphan = Queue(sandbox.client(), "mail").take()
         sandbox.server.revoke(orphan.lease)
-        assert [mail.discard(each) for each in ids] == [False, True, True, True, False]
+        assert [mail.discard(job_id) for job_id in ids] == [False, True, True, True, False]
 
     orphan.release()
     assert sandbox.server.keys(ROOT + b"jobs/") == []
@@ -258,7 +258,7 @@ def test_a_dead_job_needs_its_unique_key_to_be_revived(sandbox: Sandbox) -> None
         mail.take().nack(retry=False)
 
     # Both are dead. Once the first is revived, it holds the key.
-    assert [mail.revive(each) for each in ids] == [True, False]
+    assert [mail.revive(job_id) for job_id in ids] == [True, False]
     assert mail.discard(ids[1])
     assert mail.put("third", unique_key="k") == ids[0]
 
@@ -352,8 +352,8 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     assert crash.attempt == 1
     assert crash.error == "the consumer was lost"
 
-    assert {(each.host, each.pid) for each in info.failures} == {(socket.gethostname(), os.getpid())}
-    assert all(began - 0.01 <= each.at <= time.time() + 0.01 for each in info.failures)
+    assert {(failure.host, failure.pid) for failure in info.failures} == {(socket.gethostname(), os.getpid())}
+    assert all(began - 0.01 <= failure.at <= time.time() + 0.01 for failure in info.failures)
     assert ", in fail\n" in fourth.traceback
     assert len(fourth.error + fourth.traceback) <= 4500
 

@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE
 Handler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-async def result(call: Any) -> None:
+async def complete(call: Any) -> None:
     """Complete a call of the blocking or the asyncio API."""
     if inspect.isawaitable(call):
         await call
@@ -30,7 +30,7 @@ def handler(method: str = "check", error: type[BaseException] | None = None, **o
     """Return a handler that calls one method of its job, and then raises `error`, if given."""
 
     async def handle(job: Any) -> None:
-        await result(getattr(job, method)(**options))
+        await complete(getattr(job, method)(**options))
         if error is not None:
             raise error
 
@@ -42,7 +42,7 @@ def refused(method: str) -> Handler:
 
     async def handle(job: Any) -> None:
         with patch("coord.recipes.queue.job.settle", side_effect=SpaceExceeded("full")), suppress(SpaceExceeded):
-            await result(getattr(job, method)())
+            await complete(getattr(job, method)())
 
     return handle
 
@@ -125,8 +125,8 @@ async def in_async_block(queue: coord.aio.Queue, handle: Handler) -> type[BaseEx
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[coord.Client]:
-    with coord.connect("memory://") as made:
-        yield made
+    with coord.connect("memory://") as client:
+        yield client
 
 
 @pytest.mark.parametrize("consume", [in_worker, in_async_worker, in_block, in_async_block])
@@ -164,4 +164,4 @@ def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: s
     assert ", ".join(logged) == case.logged
 
     if not is_block and case.raised not in (None, JobLost):  # a worker has no caller to raise it to
-        assert [each.exc_info[0] for each in caplog.records if each.exc_info] == [case.raised]
+        assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [case.raised]

@@ -13,11 +13,11 @@ from tests.support.direct_backend import Sandbox, registration_of
 TTL = 10
 
 
-def registered(client: Any, *, ttl: Any = TTL, **facts: Any) -> Registration:
+def registered(client: Any, *, ttl: Any = TTL, **fields: Any) -> Registration:
     """Register an instance, by default at the address "a:1"."""
-    timeout = facts.pop("timeout", DEFAULT)
-    address = facts.pop("address", "a:1")
-    return registration_of(client, new_instance("s", address, **facts), ttl, timeout=timeout)
+    timeout = fields.pop("timeout", DEFAULT)
+    address = fields.pop("address", "a:1")
+    return registration_of(client, new_instance("s", address, **fields), ttl, timeout=timeout)
 
 
 def leave(sandbox: Sandbox, name: str) -> None:

@@ -36,18 +36,18 @@ class Client(DirectBackend):
         return self.handles[-1]
 
 
-def register(sandbox: Sandbox, address: str, **facts: Any) -> Registration:
+def register(sandbox: Sandbox, address: str, **fields: Any) -> Registration:
     """Register an instance of "s" with a new client. Its ID is the first letter of its address."""
     client = Client(sandbox, 50 + len(sandbox.clients))
     sandbox.clients.append(client)
-    return registration_of(client, new_instance("s", address, id=address[0], **facts), 10).settle()
+    return registration_of(client, new_instance("s", address, id=address[0], **fields), 10).settle()
 
 
 def addresses(view: Any) -> list[str]:
-    return [each.address for each in view.instances]
+    return [instance.address for instance in view.instances]
 
 
-def catches_up(view: Any) -> None:
+def catch_up(view: Any) -> None:
     """Deliver the next events to the view, as its background task would."""
     following = view._following
     following.follower.move(view._client._backend)

@@ -30,7 +30,7 @@ def register(client: Any, port: int, *, shared: bool = False) -> coord.Registrat
 def warned_ids(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return the ID in each warning about a shared ID."""
     log_queue.flush(PATIENCE)
-    return [vars(each)["coord_id"] for each in caplog.records if "shares the id" in each.getMessage()]
+    return [vars(record)["coord_id"] for record in caplog.records if "shares the id" in record.getMessage()]
 
 
 def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCaptureFixture) -> None:

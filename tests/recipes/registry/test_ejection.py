@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from coord.recipes.registry.balance import Ejections
 
-MANY = [b"a", b"b", b"c", b"d"]
+INSTANCES = [b"a", b"b", b"c", b"d"]
 
 
 def test_each_ejection_is_longer_up_to_a_limit() -> None:
@@ -18,12 +18,12 @@ def test_each_ejection_is_longer_up_to_a_limit() -> None:
     for _ in range(5):
         # The instance fails again as soon as each ejection ends.
         ejections.failed(b"a", now)
-        assert ejections.ejected(MANY, now) == {b"a"}
-        back = ejections.next_end(now)
-        assert ejections.ejected(MANY, back - 0.01) == {b"a"}
-        assert ejections.ejected(MANY, back) == set()
-        lengths.append(back - now)
-        now = back
+        assert ejections.ejected(INSTANCES, now) == {b"a"}
+        end = ejections.next_end(now)
+        assert ejections.ejected(INSTANCES, end - 0.01) == {b"a"}
+        assert ejections.ejected(INSTANCES, end) == set()
+        lengths.append(end - now)
+        now = end
 
     assert lengths == [5, 10, 18, 18, 18]
     assert ejections.next_end(now) == float("inf")
@@ -59,14 +59,16 @@ def test_the_only_instance_is_never_ejected() -> None:
 
 def test_the_longest_ejections_are_kept_if_all_fail() -> None:
     ejections = Ejections(first=5)
-    for number, key in enumerate(MANY):
+    for number, key in enumerate(INSTANCES):
         ejections.failed(key, number)
 
-    assert ejections.ejected(MANY, 4) == {b"c", b"d"}
+    assert ejections.ejected(INSTANCES, 4) == {b"c", b"d"}
 
 
-@given(st.lists(st.tuples(st.sampled_from(MANY), st.floats(0, 30)), max_size=40), st.sets(st.sampled_from(MANY)))
-def test_at_most_half_are_ejected_and_never_forever(failures: list[tuple[bytes, float]], there: set[bytes]) -> None:
+@given(
+    st.lists(st.tuples(st.sampled_from(INSTANCES), st.floats(0, 30)), max_size=40), st.sets(st.sampled_from(INSTANCES))
+)
+def test_at_most_half_are_ejected_and_never_forever(failures: list[tuple[bytes, float]], present: set[bytes]) -> None:
     ejections = Ejections(first=5, longest=60)
     now = 0.0
 
@@ -74,9 +76,9 @@ def test_at_most_half_are_ejected_and_never_forever(failures: list[tuple[bytes, 
         now += later
         ejections.failed(key, now)
 
-        out = ejections.ejected(there, now)
-        assert out <= there
-        assert len(out) <= len(there) // 2
+        ejected = ejections.ejected(present, now)
+        assert ejected <= present
+        assert len(ejected) <= len(present) // 2
         assert now < ejections.next_end(now) <= now + 60
 
-    assert ejections.ejected(there, now + 60) == set()
+    assert ejections.ejected(present, now + 60) == set()

@@ -17,9 +17,9 @@ from coord.recipes.registry.instance import Instance, new_instance, parse_instan
 from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 
-def go(address: str = "a:1", **facts: Any) -> Instance:
+def go_instance(address: str = "a:1", **fields: Any) -> Instance:
     """Return an instance of "orders" in Go's layout."""
-    return new_instance("orders", address, layout="go", **facts)
+    return new_instance("orders", address, layout="go", **fields)
 
 
 def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
@@ -30,10 +30,13 @@ def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
 
 def test_the_stored_value_equals_gos() -> None:
     """Produced by json.Marshal of ``struct { Op uint8; Addr string; Metadata interface{} }``."""
-    assert go().key == b"orders/a:1"
-    assert go()._encode() == b'{"Op":0,"Addr":"a:1","Metadata":null}'
-    assert go(metadata={"z": "ü", "a": "1"})._encode() == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
-    assert go(id="x/y").key == b"orders/x/y"
+    assert go_instance().key == b"orders/a:1"
+    assert go_instance()._encode() == b'{"Op":0,"Addr":"a:1","Metadata":null}'
+    assert (
+        go_instance(metadata={"z": "ü", "a": "1"})._encode()
+        == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
+    )
+    assert go_instance(id="x/y").key == b"orders/x/y"
 
 
 @pytest.mark.parametrize(
@@ -87,16 +90,16 @@ def test_invalid_endpoints(value: bytes) -> None:
 def test_a_key_may_belong_to_a_longer_service_name() -> None:
     item = KeyValue(b"a/b/c", b'{"Addr":"x"}', 1, 1, 1, 0)
     found = [parse_instance(item, service, "go") for service in ("a", "a/b")]
-    assert [(each.service, each.id, each.key) for each in found if each] == [
+    assert [(instance.service, instance.id, instance.key) for instance in found if instance] == [
         ("a", "b/c", b"a/b/c"),
         ("a/b", "c", b"a/b/c"),
     ]
 
 
-@pytest.mark.parametrize("facts", [{"weight": 2}, {"weight": 0}, {"zone": "a"}, {"id": 7}, {"id": "\udc80"}])
-def test_fields_that_the_layout_cannot_store(facts: Any) -> None:
+@pytest.mark.parametrize("fields", [{"weight": 2}, {"weight": 0}, {"zone": "a"}, {"id": 7}, {"id": "\udc80"}])
+def test_fields_that_the_layout_cannot_store(fields: Any) -> None:
     with pytest.raises(UsageError):
-        go(**facts)
+        go_instance(**fields)
 
 
 @pytest.mark.parametrize(
@@ -122,21 +125,21 @@ def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
     ],
 )
 def test_what_traefik_and_coredns_read(layout: Any, name: str, address: str, key: str, value: str) -> None:
-    made = new_instance("orders", address, layout=layout, id=name)
-    assert made.key.decode() == key
-    assert made._encode().decode() == value
-    assert parse_instance(KeyValue(made.key, made._encode(), 0, 0, 1, 0), "orders", layout) == made
+    instance = new_instance("orders", address, layout=layout, id=name)
+    assert instance.key.decode() == key
+    assert instance._encode().decode() == value
+    assert parse_instance(KeyValue(instance.key, instance._encode(), 0, 0, 1, 0), "orders", layout) == instance
 
 
 @pytest.mark.parametrize("layout", ["traefik", "skydns"])
 @pytest.mark.parametrize(
-    "facts",
+    "fields",
     [{"metadata": {"a": "b"}}, {"weight": 2}, {"zone": "a"}, {"id": "A"}, {"service": "a/b"}, {"service": "Orders"}],
 )
-def test_what_they_cannot_read(layout: Any, facts: Any) -> None:
+def test_what_they_cannot_read(layout: Any, fields: Any) -> None:
     assert new_instance("orders", "a:1", layout=layout).id != new_instance("orders", "a:1", layout=layout).id
     with pytest.raises(UsageError):
-        new_instance(**{"service": "orders", "address": "a:1", "layout": layout, **facts})
+        new_instance(**{"service": "orders", "address": "a:1", "layout": layout, **fields})
 
 
 @pytest.mark.parametrize("address", ["a", "a:b", ":1"])
@@ -169,7 +172,9 @@ class Client(DirectBackend):
     @property
     def stored(self) -> list[str]:
         self.keep()  # writes what is pending
-        return [each.address for each in run_blocking(async_instances(self, "orders", layout="go", timeout=5.0))]
+        return [
+            instance.address for instance in run_blocking(async_instances(self, "orders", layout="go", timeout=5.0))
+        ]
 
 
 def test_closing_stores_no_leaving_state() -> None:
@@ -177,76 +182,76 @@ def test_closing_stores_no_leaving_state() -> None:
     seen: list[bytes] = []
     client.sandbox.server.listeners.append(lambda _, events: seen.extend(event.item.value for event in events))
 
-    with registration_of(client, go(), 10).settle() as made:
+    with registration_of(client, go_instance(), 10).settle() as registration:
         assert client.stored == ["a:1"]
 
         with pytest.raises(UsageError):
-            made.update(weight=3)
+            registration.update(weight=3)
 
-        made.update(address="b:1")
+        registration.update(address="b:1")
         assert client.stored == ["b:1"]
 
     assert client.stored == []
 
     # Two values and the deletion, with no "leaving" state in between.
-    assert seen == [go()._encode(), go("b:1")._encode(), b""]
+    assert seen == [go_instance()._encode(), go_instance("b:1")._encode(), b""]
 
 
 def test_an_unhealthy_instance_is_not_stored() -> None:
     client = Client()
-    made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+    registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
 
     # It is unhealthy until its first check has passed.
     assert client.stored == []
-    assert made.update(address="b:1").address == "b:1"
+    assert registration.update(address="b:1").address == "b:1"
     assert client.stored == []
 
-    made._set_healthy(True)
-    made.settle()
+    registration._set_healthy(True)
+    registration.settle()
     assert client.stored == ["b:1"]
 
-    made._set_healthy(False)
+    registration._set_healthy(False)
     assert client.stored == []
-    made.settle()
+    registration.settle()
 
-    made._set_healthy(True)
+    registration._set_healthy(True)
     assert client.stored == ["b:1"]
 
-    made.close()
-    made._set_healthy(True)
+    registration.close()
+    registration._set_healthy(True)
     assert client.stored == []
     with pytest.raises(ClosedError):
-        made.settle()
+        registration.settle()
 
 
 def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
     """The awaited declaration is withdrawn although nothing was closed."""
     client = Client()
-    made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+    registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
 
     # The write cannot succeed, and the instance becomes unhealthy while `settle` waits for it.
     client.reachable = False
-    made._set_healthy(True)
-    client.while_waiting.append(lambda: made._set_healthy(False))
-    made.settle()
+    registration._set_healthy(True)
+    client.while_waiting.append(lambda: registration._set_healthy(False))
+    registration.settle()
 
     # Closing during the wait is an error, in contrast.
-    client.while_waiting.append(made.close)
-    made._set_healthy(True)
+    client.while_waiting.append(registration.close)
+    registration._set_healthy(True)
     with pytest.raises(ClosedError):
-        made.settle()
+        registration.settle()
 
 
 def test_an_id_that_was_registered_again_meanwhile(caplog: pytest.LogCaptureFixture) -> None:
     client = Client()
-    made = registration_of(client, go(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+    registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
 
     # While the first registration is unhealthy and not stored, a second one takes its ID.
-    other = registration_of(client, go(metadata={"v": "other"}), 10).settle()
-    made._set_healthy(True)
+    other = registration_of(client, go_instance(metadata={"v": "other"}), 10).settle()
+    registration._set_healthy(True)
     assert "could not be registered again" in caplog.text
 
-    made.close()
+    registration.close()
     assert client.stored == ["a:1"]
 
     other.close()

@@ -19,62 +19,62 @@ from tests.support.direct_backend import Sandbox
 
 
 class Service:
-    """A service with several instances, watched by a roster with panic mode enabled."""
+    """A service with several instances, watched by a mirror with panic mode enabled."""
 
     def __init__(self, count: int, **settings: Any) -> None:
         self.now = 0.0
         chosen: dict[str, Any] = {"threshold": 0.5, "window": 15, "duration": 60, "minimum": 3} | settings
         backend: Any = SimpleNamespace(now=lambda: self.now, cluster_reset_at=0)
-        self.roster = InstanceMirror(backend, "s", PanicMode(**chosen))
+        self.mirror = InstanceMirror(backend, "s", PanicMode(**chosen))
         self.revision = 1
         for number in range(count):
-            self.joins(number)
+            self.join(number)
 
     def _instance(self, number: int, state: str) -> Instance:
         return new_instance("s", "x", id=f"i{number}", state=state)
 
-    def joins(self, number: int, state: str = "up") -> None:
+    def join(self, number: int, state: str = "up") -> None:
         """Store an instance, as its registration would."""
         self.revision += 1
-        made = self._instance(number, state)
-        item = KeyValue(made.key, made._encode(), create_revision=self.revision)
-        self.roster.apply([WatchEvent(EventKind.PUT, item)], self.revision)
+        instance = self._instance(number, state)
+        item = KeyValue(instance.key, instance._encode(), create_revision=self.revision)
+        self.mirror.apply([WatchEvent(EventKind.PUT, item)], self.revision)
 
-    def vanishes(self, *numbers: int) -> None:
+    def vanish(self, *numbers: int) -> None:
         """Delete instances without a "leaving" state, as when their leases expire."""
         for number in numbers:
             self.revision += 1
             gone = KeyValue(self._instance(number, "up").key)
-            self.roster.apply([WatchEvent(EventKind.DELETE, gone)], self.revision)
+            self.mirror.apply([WatchEvent(EventKind.DELETE, gone)], self.revision)
 
-    def closes(self, *numbers: int) -> None:
+    def close(self, *numbers: int) -> None:
         """Deregister instances in an orderly way."""
         for number in numbers:
-            self.joins(number, LEAVING)
-            self.vanishes(number)
+            self.join(number, LEAVING)
+            self.vanish(number)
 
     @property
     def retained(self) -> list[str]:
-        return sorted(each.id for each in self.roster.retained.values())
+        return sorted(instance.id for instance in self.mirror.retained.values())
 
     @property
-    def there(self) -> list[str]:
-        return [each.id for each in self.roster.members]
+    def registered(self) -> list[str]:
+        return [instance.id for instance in self.mirror.members]
 
 
 def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
     service = Service(5)
-    service.vanishes(0, 1)
+    service.vanish(0, 1)
     assert service.retained == [], "losing two of five instances must not start panic mode"
 
     # The third loss within the window of 15 s exceeds the threshold.
     service.now = 14
-    service.vanishes(2)
+    service.vanish(2)
     assert service.retained == ["i0", "i1", "i2"]
-    assert service.there == ["i3", "i4"], "retained instances must not be listed as registered"
+    assert service.registered == ["i3", "i4"], "retained instances must not be listed as registered"
     assert "3 of 5 instances vanished" in caplog.text
 
-    service.vanishes(3)
+    service.vanish(3)
     assert service.retained == ["i0", "i1", "i2", "i3"]
 
     # They are retained for 60 s.
@@ -87,26 +87,26 @@ def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) ->
 
 def test_instances_that_come_back_are_not_retained() -> None:
     service = Service(5)
-    service.vanishes(0, 1, 2, 3, 4)
-    service.joins(0)
+    service.vanish(0, 1, 2, 3, 4)
+    service.join(0)
     assert service.retained == ["i1", "i2", "i3", "i4"]
 
-    service.joins(1)
-    service.joins(7)
+    service.join(1)
+    service.join(7)
     assert service.retained == [], "panic mode must end once any three of five instances are registered"
 
 
 def test_closed_instances_are_never_retained() -> None:
     service = Service(6)
-    service.closes(0, 1, 2, 3, 4)
+    service.close(0, 1, 2, 3, 4)
     assert service.retained == []
 
     other = Service(6)
-    other.vanishes(0, 1, 2, 3)
-    other.closes(4)
+    other.vanish(0, 1, 2, 3)
+    other.close(4)
     assert other.retained == ["i0", "i1", "i2", "i3"]
 
-    other.joins(1, LEAVING)
+    other.join(1, LEAVING)
     assert other.retained == ["i0", "i2", "i3"], "a leaving instance must not be retained"
 
 
@@ -115,7 +115,7 @@ def test_instances_that_vanish_slowly_are_not_retained() -> None:
 
     # At most two instances vanish within any window of 15 s.
     for number in range(6):
-        service.vanishes(number)
+        service.vanish(number)
         service.now += 8
 
     assert service.retained == []
@@ -123,15 +123,15 @@ def test_instances_that_vanish_slowly_are_not_retained() -> None:
 
 def test_a_minimum_number_must_vanish() -> None:
     service = Service(2)  # fewer than the minimum of 3
-    service.vanishes(0, 1)
+    service.vanish(0, 1)
     assert service.retained == []
 
 
 def test_an_empty_read_starts_panic_mode() -> None:
     service = Service(4)
-    service.roster.replace([], 99)
+    service.mirror.replace([], 99)
     assert len(service.retained) == 4
-    assert service.there == []
+    assert service.registered == []
 
 
 @pytest.mark.parametrize("threshold", [1, 1.5, -1, True, "half", None])
@@ -142,7 +142,7 @@ def test_invalid_thresholds(threshold: Any) -> None:
 
 def test_threshold_zero_disables_it() -> None:
     service = Service(4, threshold=0)
-    service.vanishes(0, 1, 2, 3)
+    service.vanish(0, 1, 2, 3)
     assert service.retained == []
 
 
@@ -150,12 +150,14 @@ def test_closing_stores_a_leaving_state_before_the_deletion() -> None:
     sandbox = Sandbox()
     client = client_of(sandbox)
     reported: list[tuple[EventKind, bytes]] = []
-    sandbox.server.listeners.append(lambda _, events: reported.extend((each.kind, each.item.value) for each in events))
+    sandbox.server.listeners.append(
+        lambda _, events: reported.extend((event.kind, event.item.value) for event in events)
+    )
 
     registration = registered(client)
     registration.settle()
     registration.close()
 
     alive = registration.instance
-    leaves = replace(alive, state=LEAVING)
-    assert reported == [(EventKind.PUT, alive._encode()), (EventKind.PUT, leaves._encode()), (EventKind.DELETE, b"")]
+    leaving = replace(alive, state=LEAVING)
+    assert reported == [(EventKind.PUT, alive._encode()), (EventKind.PUT, leaving._encode()), (EventKind.DELETE, b"")]

@@ -9,20 +9,20 @@ from coord.ops import Delete, Txn
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, new_instance
-from tests.recipes.registry.stepped import Client, addresses, catches_up, register
+from tests.recipes.registry.stepped import Client, addresses, catch_up, register
 from tests.support.direct_backend import Sandbox, registration_of
 
 
-def store(sandbox: Sandbox, name: str, address: str, **facts: Any) -> None:
+def store(sandbox: Sandbox, name: str, address: str, **fields: Any) -> None:
     """Write an instance directly to the store."""
-    instance = new_instance("s", address, id=name, **facts)
+    instance = new_instance("s", address, id=name, **fields)
     sandbox.server.put(instance.key, instance._encode())
 
 
-def picked(view: View) -> set[str]:
+def picked_ids(view: View) -> set[str]:
     """Let the view receive its events, and return the IDs that it picks."""
     for _ in range(3):
-        catches_up(view)
+        catch_up(view)
     try:
         return {view.pick().id for _ in range(10)}
     except NoInstances:
@@ -35,17 +35,17 @@ def test_the_newest_registration_decides_for_its_address() -> None:
     with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", tags={"v": "1"}) as tagged:
         # A newer instance at the same address hides the old one, even while it is unhealthy.
         store(sandbox, "new", "a:1", state=UNHEALTHY)
-        assert picked(view) == picked(tagged) == set()
-        assert [(each.id, each.available) for each in view.instances] == [("old", False), ("new", False)]
+        assert picked_ids(view) == picked_ids(tagged) == set()
+        assert [(instance.id, instance.available) for instance in view.instances] == [("old", False), ("new", False)]
 
         # An update does not make the old one newer.
         store(sandbox, "new", "a:1")
         store(sandbox, "old", "a:1", metadata={"v": "1"}, weight=2)
-        assert picked(view) == {"new"}
-        assert picked(tagged) == set()
+        assert picked_ids(view) == {"new"}
+        assert picked_ids(tagged) == set()
 
         store(sandbox, "new", "a:1", state=LEAVING)
-        assert picked(view) == picked(tagged) == {"old"}
+        assert picked_ids(view) == picked_ids(tagged) == {"old"}
 
 
 def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
@@ -57,8 +57,8 @@ def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         store(sandbox, "new", "a:1", state=UNHEALTHY)
 
-        assert picked(view) == set()
-        assert picked(panicking) == {"b", "c"}
+        assert picked_ids(view) == set()
+        assert picked_ids(panicking) == {"b", "c"}
 
 
 def test_instances_whose_clients_shut_down_have_deregistered() -> None:
@@ -70,9 +70,9 @@ def test_instances_whose_clients_shut_down_have_deregistered() -> None:
             client.keeper.close(client.now() + 1)
             client.keep()
 
-        assert picked(view) == set()
+        assert picked_ids(view) == set()
         assert view.instances == ()
-    assert not any(each.closed for each in registrations)
+    assert not any(registration.closed for registration in registrations)
 
 
 def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
@@ -84,18 +84,18 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
         # The store loses its data.
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         client.cluster_reset_at = client.now()
-        assert picked(view) == set("abcd")
+        assert picked_ids(view) == set("abcd")
 
         # "a" registers again, and another instance takes the address of "b".
         store(sandbox, "a", "a:1")
         store(sandbox, "x", "b:1", state=UNHEALTHY)
-        assert picked(view) == set("acd")
+        assert picked_ids(view) == set("acd")
 
         # The TTL of "c" passes, and then that of "d".
         sandbox.clock.advance(10)
-        assert picked(view) == set("ad")
+        assert picked_ids(view) == set("ad")
         sandbox.clock.advance(20)
-        assert picked(view) == {"a"}
+        assert picked_ids(view) == {"a"}
         assert addresses(view) == ["a:1", "b:1"]
 
 
@@ -108,4 +108,4 @@ def test_defaults_fit_the_other_arguments() -> None:
     store(sandbox, "near", "a:1", zone="z")
     store(sandbox, "far", "b:1")
     with View(Client(sandbox), "s", zone="z") as view:  # a zone selects the strategy "zone_first"
-        assert picked(view) == {"near"}
+        assert picked_ids(view) == {"near"}

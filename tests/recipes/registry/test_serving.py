@@ -25,7 +25,7 @@ from tests.support.waiting import PATIENCE, until
 
 def listen_on(monkeypatch, *addresses):
     """Make this process appear to listen on these addresses."""
-    monkeypatch.setattr(system, "listeners", lambda: [system.Listener(each, False, "") for each in addresses])
+    monkeypatch.setattr(system, "listeners", lambda: [system.Listener(address, False, "") for address in addresses])
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, 
         listen_on(monkeypatch, ("127.0.0.1", 9464), ("127.0.0.1", 80))
         until(lambda: "several ports (80, 9464)" in caplog.text, "the error is logged")
         assert not coord_client.instances("detected")
-        assert [each.address for each in coord_client.instances("named")] == ["127.0.0.1:80"]
+        assert [instance.address for instance in coord_client.instances("named")] == ["127.0.0.1:80"]
 
 
 def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(port):
@@ -151,7 +151,9 @@ def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
 
     all_sockets = system.listeners
     unrelated = system.listeners()
-    monkeypatch.setattr(system, "listeners", lambda: [each for each in all_sockets() if each not in unrelated])
+    monkeypatch.setattr(
+        system, "listeners", lambda: [listener for listener in all_sockets() if listener not in unrelated]
+    )
 
     # A blocking socket belongs to a threaded server, and a non-blocking one to the event loop.
     with socket.create_server(("127.0.0.1", 0)):
@@ -175,7 +177,10 @@ def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_cl
         with socket.create_server(("127.0.0.1", 0)) as server:
             address = f"127.0.0.1:{server.getsockname()[1]}"
             serving = coord.serving("orders", address, drain=0.2).open()
-            until(lambda: [each.address for each in coord_client.instances("orders")] == [address], "it is registered")
+            until(
+                lambda: [instance.address for instance in coord_client.instances("orders")] == [address],
+                "it is registered",
+            )
 
             # The server's own handler is held back during the drain.
             os.kill(os.getpid(), signal.SIGTERM)
@@ -234,7 +239,7 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
             assert parse_instance(stored, "orders", layout) == registered
 
             second.results.put(False)
-            until(lambda: not any(each.available for each in view.instances), "one failure is enough")
+            until(lambda: not any(instance.available for instance in view.instances), "one failure is enough")
 
 
 def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_available(port):

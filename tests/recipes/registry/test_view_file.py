@@ -14,30 +14,30 @@ from coord.errors import CallTimeout, RequestRefused, Unavailable
 from coord.recipes._base.views.members import ChangeKind
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.instance import new_instance
-from tests.recipes.registry.stepped import Client, addresses, catches_up, register
+from tests.recipes.registry.stepped import Client, addresses, catch_up, register
 from tests.support.direct_backend import Sandbox, registration_of
 
 DOWN = [Unavailable("no server")] * 30
 
 
-def saved(view: Any) -> None:
+def save(view: Any) -> None:
     """Write the view's cache file now."""
     view._save(view._following)
 
 
-def write(file: Path, *addresses: str, **options: Any) -> None:
+def write_cache_file(file: Path, *addresses: str, **options: Any) -> None:
     """Make a view save these instances."""
     sandbox = Sandbox()
     for address in addresses:
         register(sandbox, address, metadata={"v": address})
     with View(Client(sandbox), "s", cache_file=file, **options) as view:
-        saved(view)
+        save(view)
 
 
 def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "s.json"
     sandbox = Sandbox()
-    write(file, "a:1", "b:1", "c:1")
+    write_cache_file(file, "a:1", "b:1", "c:1")
     assert oct(file.stat().st_mode & 0o777) == "0o600"
 
     # Without a server, the view starts from the file.
@@ -57,7 +57,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
         changes = view.changes()
         assert [next(changes).instance.address for _ in range(3)] == ["a:1", "b:1", "c:1"]
         register(sandbox, "d:1")
-        catches_up(view)
+        catch_up(view)
         assert addresses(view) == ["d:1"]
         assert view.stale is False
 
@@ -73,7 +73,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
 
 def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
-    write(file, "a:1")
+    write_cache_file(file, "a:1")
     with View(Client(Sandbox()), "s", cache_file=file) as view:
         assert addresses(view) == []
         assert view.stale is False
@@ -82,7 +82,7 @@ def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
 def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     client = Client(Sandbox())
-    write(file, "a:1")
+    write_cache_file(file, "a:1")
 
     client.failures = [RequestRefused("no", code=7)]
     with pytest.raises(RequestRefused), View(client, "s", cache_file=file):
@@ -92,12 +92,12 @@ def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
 def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     client = Client(Sandbox())
-    write(file, "a:1")
+    write_cache_file(file, "a:1")
     file.chmod(0o640)  # a write would replace the file, and reset its mode
 
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file) as view:
-        saved(view)
+        save(view)
 
     assert oct(file.stat().st_mode & 0o777) == "0o640"
 
@@ -109,22 +109,22 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
         register(sandbox, address)
 
     with View(Client(sandbox), "s", cache_file=file, panic_threshold=0.5) as view:
-        saved(view)
+        save(view)
 
         # All leases expire together.
         sandbox.clock.advance(11)
         sandbox.server.expire()
         for _ in range(3):
-            catches_up(view)
+            catch_up(view)
         assert addresses(view) == []
         assert view.in_panic_mode is True
 
-        saved(view)
+        save(view)
         assert len(json.loads(file.read_text())["state"]) == 3
 
         # Panic mode ends after 60 s.
         sandbox.clock.advance(61)
-        saved(view)
+        save(view)
         assert json.loads(file.read_text())["state"] == []
 
 
@@ -140,18 +140,18 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
         following: Any = view._following
         listen = following._listeners.add
 
-        def heard(callback: Any) -> Any:
+        def listen_once(callback: Any) -> Any:
             """As soon as the saving task listens, deliver one change and close the view."""
             forget = listen(callback)
             register(sandbox, "a:1")
-            catches_up(view)
+            catch_up(view)
             following.close()
             return forget
 
-        following._listeners = SimpleNamespace(add=heard)
+        following._listeners = SimpleNamespace(add=listen_once)
         run_blocking(keep.program(client))
 
-    assert [each["key"] for each in json.loads(file.read_text())["state"]] == ["coord/services/s/a"]
+    assert [entry["key"] for entry in json.loads(file.read_text())["state"]] == ["coord/services/s/a"]
 
 
 FILE = {"format": 1, "of": {"service": "s", "layout": "coord", "tags": {}}, "revision": 3, "state": []}
@@ -201,7 +201,7 @@ def test_a_valid_file(tmp_path: Path) -> None:
 def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> None:
     file = tmp_path / "s.json"
     client = Client(Sandbox())
-    write(file, "a:1")
+    write_cache_file(file, "a:1")
 
     client.failures = list(DOWN)
     with pytest.raises(CallTimeout), View(client, "s", cache_file=file, **options):
@@ -213,9 +213,11 @@ def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     sandbox = Sandbox()
     registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
     with View(Client(sandbox), "s", cache_file=file, layout="go") as view:
-        saved(view)
+        save(view)
 
     client = Client(sandbox, 2)
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file, layout="go") as view:
-        assert [(each.address, each.id, each.layout) for each in view.instances] == [("ü:1", "ü:1", "go")]
+        assert [(instance.address, instance.id, instance.layout) for instance in view.instances] == [
+            ("ü:1", "ü:1", "go")
+        ]

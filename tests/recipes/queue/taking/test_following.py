@@ -62,7 +62,7 @@ class Worker:
     @property
     def reads(self) -> int:
         """How many requests have visited the keys of all finished jobs."""
-        ops = [op for each in self.client.requests if isinstance(each, Txn) for op in each.then]
+        ops = [op for request in self.client.requests if isinstance(request, Txn) for op in request.then]
         return sum(isinstance(op, Get) and op.key.endswith(b"/ready/") for op in ops)
 
 

@@ -50,7 +50,7 @@ class Network:
         return await settle(batch, None)
 
 
-class Scene:
+class WorkerHarness:
     """A queue, and a blocking or asyncio worker with a client of its own.
 
     Attributes:
@@ -80,15 +80,17 @@ class Scene:
         address = self.client.endpoints[0]
 
         def work() -> None:
-            with coord.connect(address) as own:
-                worker = own.queue("mail", **options).consume(self._handle, concurrency=concurrency).start()
+            with coord.connect(address) as worker_client:
+                worker = worker_client.queue("mail", **options).consume(self._handle, concurrency=concurrency).start()
                 self.stop = lambda: worker.stop(timeout=0)
                 started.set()
                 worker.wait()
 
         async def async_work() -> None:
-            async with coord.aio.connect(address) as own:
-                worker = own.queue("mail", **options).consume(self._async_handle, concurrency=concurrency).start()
+            async with coord.aio.connect(address) as worker_client:
+                worker = (
+                    worker_client.queue("mail", **options).consume(self._async_handle, concurrency=concurrency).start()
+                )
                 stopped = asyncio.Event()
                 loop = asyncio.get_running_loop()
                 self.stop = lambda: stopped.is_set() or loop.call_soon_threadsafe(stopped.set)
@@ -122,122 +124,124 @@ class Scene:
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+def harness(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[WorkerHarness]:
     with ExitStack() as stack:
-        made = Scene(stack, request.param)
-        monkeypatch.setattr(dispatch, "settle", made.network.settle)
+        created = WorkerHarness(stack, request.param)
+        monkeypatch.setattr(dispatch, "settle", created.network.settle)
         monkeypatch.setattr(dispatch, "EARLY_SECONDS", 10 * PATIENCE)
-        yield made
+        yield created
 
 
-def test_the_next_job_is_claimed_but_waits_for_the_acknowledgement(scene: Scene) -> None:
-    scene.mail.put_many(range(5))
-    scene.start()
-    scene.wait_until_taken(2)
-    assert scene.runs == [(0, 1)]
+def test_the_next_job_is_claimed_but_waits_for_the_acknowledgement(harness: WorkerHarness) -> None:
+    harness.mail.put_many(range(5))
+    harness.start()
+    harness.wait_until_taken(2)
+    assert harness.runs == [(0, 1)]
 
-    scene.network.open()
-    scene.mail.join(PATIENCE)
-    assert scene.runs == [(item, 1) for item in range(5)]
+    harness.network.open()
+    harness.mail.join(PATIENCE)
+    assert harness.runs == [(item, 1) for item in range(5)]
 
 
-def test_a_free_slot_does_not_wait_for_the_acknowledgement_of_another(scene: Scene) -> None:
-    scene.mail.put(0)
-    scene.start(concurrency=3)
-    until(lambda: scene.network.held, "the first job has finished")
+def test_a_free_slot_does_not_wait_for_the_acknowledgement_of_another(harness: WorkerHarness) -> None:
+    harness.mail.put(0)
+    harness.start(concurrency=3)
+    until(lambda: harness.network.held, "the first job has finished")
 
-    scene.mail.put_many(range(1, 20))
-    until(lambda: len(scene.jobs) == 3 and scene.mail.depth().taken > 3, "all slots are in use")
+    harness.mail.put_many(range(1, 20))
+    until(lambda: len(harness.jobs) == 3 and harness.mail.depth().taken > 3, "all slots are in use")
 
     # Three jobs wait for their acknowledgement, and at most three more are claimed.
     threading.Event().wait(MOMENT)
-    assert len(scene.jobs) == 3
-    assert scene.mail.depth().taken <= 6
+    assert len(harness.jobs) == 3
+    assert harness.mail.depth().taken <= 6
 
 
-def test_no_job_overtakes_a_failed_one(scene: Scene) -> None:
-    scene.mail.put_many(["fail", "next"])
-    scene.start(backoff=0)
-    scene.wait_until_taken(1)
+def test_no_job_overtakes_a_failed_one(harness: WorkerHarness) -> None:
+    harness.mail.put_many(["fail", "next"])
+    harness.start(backoff=0)
+    harness.wait_until_taken(1)
 
-    scene.network.open()
-    scene.mail.join(PATIENCE)
-    assert scene.runs == [("fail", 1), ("fail", 2), ("next", 1)]
+    harness.network.open()
+    harness.mail.join(PATIENCE)
+    assert harness.runs == [("fail", 1), ("fail", 2), ("next", 1)]
 
 
-def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement(scene: Scene) -> None:
-    scene.mail.put_many(range(3))
-    scene.start()
-    scene.wait_until_taken(2)
+def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement(harness: WorkerHarness) -> None:
+    harness.mail.put_many(range(3))
+    harness.start()
+    harness.wait_until_taken(2)
 
-    scene.stop()
-    scene.wait_until_taken(1)
-    scene.finish()
-    assert scene.runs == [(0, 1)]
-    assert scene.mail.depth().total == 2
+    harness.stop()
+    harness.wait_until_taken(1)
+    harness.finish()
+    assert harness.runs == [(0, 1)]
+    assert harness.mail.depth().total == 2
 
-    with scene.mail.take() as job:
+    with harness.mail.take() as job:
         assert job.item == 1
         assert job.attempts == 1
         assert job._claim.entry.interruptions == 0
 
 
-def test_giving_back_is_retried(scene: Scene) -> None:
-    scene.network.undo_errors += [CallTimeout("the server is unreachable")] * 2
-    scene.mail.put_many(range(2))
-    scene.start()
-    scene.wait_until_taken(2)
+def test_giving_back_is_retried(harness: WorkerHarness) -> None:
+    harness.network.undo_errors += [CallTimeout("the server is unreachable")] * 2
+    harness.mail.put_many(range(2))
+    harness.start()
+    harness.wait_until_taken(2)
 
-    scene.stop()
-    until(lambda: len(scene.network.undo_errors) == 1, "the first request has failed")
-    scene.finish()
-    assert [(job.value, job.attempts) for job in scene.mail.waiting().jobs] == [(b"1", 0)]
+    harness.stop()
+    until(lambda: len(harness.network.undo_errors) == 1, "the first request has failed")
+    harness.finish()
+    assert [(job.value, job.attempts) for job in harness.mail.waiting().jobs] == [(b"1", 0)]
 
 
-def test_a_slow_acknowledgement_leaves_the_early_job_to_others(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_acknowledgement_leaves_the_early_job_to_others(
+    harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dispatch, "EARLY_SECONDS", 0.01)
-    scene.mail.put_many(range(3))
-    scene.start()
+    harness.mail.put_many(range(3))
+    harness.start()
     returned_key = QueueKeys("mail").returned
-    returned = until(lambda: scene.client.get(returned_key), "a job is given back")
+    returned = until(lambda: harness.client.get(returned_key), "a job is given back")
 
     # The worker does not claim the job again.
-    scene.wait_until_taken(1)
-    assert scene.client.get(returned_key) == returned
-    with scene.mail.take() as job:
+    harness.wait_until_taken(1)
+    assert harness.client.get(returned_key) == returned
+    with harness.mail.take() as job:
         assert job.item == 1
         assert job.attempts == 1
 
-    scene.network.open()
-    scene.mail.join(PATIENCE)
-    assert scene.runs == [(0, 1), (2, 1)]
+    harness.network.open()
+    harness.mail.join(PATIENCE)
+    assert harness.runs == [(0, 1), (2, 1)]
 
 
-def test_an_early_job_of_a_lost_lease_is_not_started(scene: Scene) -> None:
-    scene.mail.put_many(range(2))
-    scene.start(backoff=0)
-    scene.wait_until_taken(2)
+def test_an_early_job_of_a_lost_lease_is_not_started(harness: WorkerHarness) -> None:
+    harness.mail.put_many(range(2))
+    harness.start(backoff=0)
+    harness.wait_until_taken(2)
 
-    first = scene.jobs[0]
-    scene.client.lease.revoke(first.lease)
+    first = harness.jobs[0]
+    harness.client.lease.revoke(first.lease)
     first._hold.session.mark_lost("expired")  # as the next renewal would
-    scene.network.open()
-    scene.mail.join(PATIENCE)
-    assert [attempts for item, attempts in scene.runs if item == 1] == [2]
+    harness.network.open()
+    harness.mail.join(PATIENCE)
+    assert [attempts for item, attempts in harness.runs if item == 1] == [2]
 
 
 def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
+    harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(attempt, "LINGER_SECONDS", 0)
-    scene.mail.put_many(range(2))
-    scene.start(visibility_timeout=100)
-    scene.wait_until_taken(2)
+    harness.mail.put_many(range(2))
+    harness.start(visibility_timeout=100)
+    harness.wait_until_taken(2)
 
     # Move the worker's clock past the visibility timeout before the early job starts.
-    backend = scene.jobs[0]._hold.backend
+    backend = harness.jobs[0]._hold.backend
     now = backend.now
     monkeypatch.setattr(backend, "now", lambda: now() + 101)
-    scene.network.open()
-    scene.mail.join(PATIENCE)
-    assert scene.runs == [(0, 1), (1, 1)]
+    harness.network.open()
+    harness.mail.join(PATIENCE)
+    assert harness.runs == [(0, 1), (1, 1)]
