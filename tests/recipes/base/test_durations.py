@@ -61,7 +61,7 @@ def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, 
     assert all(seconds == limit or (limit is None and seconds == 5) for seconds in timeouts)
 
 
-def test_backends_know_it() -> None:
+def test_a_backend_has_the_timeout_of_its_client() -> None:
     async def program() -> float | None:
         async with coord.aio.connect("http://127.0.0.1:1", timeout=3) as client:
             return client._backend.timeout

@@ -64,7 +64,7 @@ def test_a_process_that_was_stopped_cannot_act() -> None:
         held.put("k", "v")
 
 
-def test_what_was_released_is_owned_no_more_for_other_threads_either() -> None:
+def test_a_release_wakes_threads_that_wait_for_the_end() -> None:
     held = Lock(Sandbox().client(), "stock").acquire()
     waiting = in_thread(lambda: held.ended.wait(60))
     until(lambda: held._waiters, "the other thread waits")
@@ -74,7 +74,7 @@ def test_what_was_released_is_owned_no_more_for_other_threads_either() -> None:
     assert not held.lost
 
 
-def test_an_interrupt_while_its_end_is_reported_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_release_still_deletes_the_key(monkeypatch: pytest.MonkeyPatch) -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
 
@@ -120,7 +120,7 @@ def test_a_loss_after_the_release_is_ignored() -> None:
 # --- fenced writes
 
 
-def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
+def test_the_store_refuses_a_write_of_a_former_holder() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     held = Lock(client, "stock").acquire()
@@ -170,7 +170,7 @@ def test_after_the_release_nothing_is_written() -> None:
     assert held.remaining() == 0
 
 
-def test_validity_can_be_asked_for() -> None:
+def test_require_checks_the_remaining_time() -> None:
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
 
@@ -228,7 +228,7 @@ def test_wrong_arguments_are_reported_immediately(wrong: dict[str, Any]) -> None
         Lock(Sandbox().client(), arguments.pop("name"), **arguments)
 
 
-def test_blocks_of_two_threads_leave_their_own() -> None:
+def test_each_thread_releases_its_own_acquisition() -> None:
     """One lock object is entered by a thread that lost it and by another that has since acquired it."""
     sandbox = Sandbox()
     client = sandbox.client()

@@ -45,7 +45,7 @@ def test_values_of_others_are_shown_as_they_are(value: bytes) -> None:
     assert str(owner) == value.decode("utf-8", "backslashreplace")
 
 
-def test_values_half_like_ours_do_no_harm() -> None:
+def test_fields_of_the_wrong_type_are_tolerated() -> None:
     owner = parse_owner(b'{"host": 7, "pid": "x", "since": null}')
     assert owner.host == "7"
     assert owner.pid == 0

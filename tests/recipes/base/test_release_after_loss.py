@@ -51,7 +51,7 @@ def test_release_returns_false(take_away: Any) -> None:
     assert held.release() is False
 
 
-def test_it_costs_no_request_and_the_key_is_used_again() -> None:
+def test_a_release_takes_one_request_and_its_key_is_reused() -> None:
     client = Sandbox().client()
     lock = Lock(client, "stock")
     first = lock.acquire()
@@ -64,7 +64,7 @@ def test_it_costs_no_request_and_the_key_is_used_again() -> None:
 
 
 @pytest.mark.parametrize("happened", [False, True])
-def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_release_without_a_response_reports_no_loss(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The keeper retries the deletion, and finds no key if the first one was applied."""
     sandbox = Sandbox()
     client = sandbox.client()
@@ -91,7 +91,7 @@ def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.
 # --- others that share the guard
 
 
-def test_leadership() -> None:
+def test_resigning_reveals_a_lost_leadership() -> None:
     sandbox = Sandbox()
     election = Election(programs(sandbox.client()), "stock")
 
@@ -118,7 +118,7 @@ def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
     assert len(terms) == 2
 
 
-def test_one_of_several_names() -> None:
+def test_losing_one_of_several_locks_raises_and_releases_the_others() -> None:
     sandbox = Sandbox()
     locks = Locks(sandbox.client(), "stock", "till")
 
@@ -127,7 +127,7 @@ def test_one_of_several_names() -> None:
     assert not sandbox.server.keys(b"till/")
 
 
-def test_of_a_re_entrant_lock_who_leaves_last_is_reported() -> None:
+def test_the_last_release_of_an_rlock_reports_the_loss() -> None:
     sandbox = Sandbox()
     lock = RLock(sandbox.client(), "stock")
     outer = lock.acquire()

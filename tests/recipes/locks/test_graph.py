@@ -139,7 +139,7 @@ def test_it_is_read_at_one_revision() -> None:
         assert {state.name for state in whole_graph.locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
 
-def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
+def test_an_owner_without_metadata_is_identified_by_its_lease() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     sandbox.server.grant(0x1F, 60)
@@ -189,7 +189,7 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("stored", [b"many", b'{"limit":1,"permits":7}'])
-def test_a_number_of_permits_that_is_invalid_hides_nobody(stored: bytes) -> None:
+def test_a_holder_with_invalid_permits_is_still_listed(stored: bytes) -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     pool = Semaphore(client, "pool", 2)

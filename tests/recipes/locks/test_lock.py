@@ -223,7 +223,7 @@ def test_a_released_guard_is_collected_without_a_warning() -> None:
         gc.collect()
 
 
-def test_a_write_that_does_not_wait_has_a_moment() -> None:
+def test_a_write_with_a_timeout_of_zero_is_still_attempted() -> None:
     held = Lock(Sandbox().client(), "stock").acquire()
     assert held.put("k", "v", timeout=0).succeeded
     assert held.put("k", "v", timeout=timedelta(0)).succeeded
@@ -309,7 +309,7 @@ def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> No
 # --- listing contenders
 
 
-def test_contenders_stand_in_order_and_say_who_they_are() -> None:
+def test_contenders_are_listed_in_order_with_their_owners() -> None:
     sandbox = Sandbox()
     first = sandbox.client()
     second = sandbox.client()
@@ -348,7 +348,7 @@ def test_the_stored_owner_is_json() -> None:
 REFUSED = "cannot connect: Connection refused (a:1)"
 
 
-def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_server_is_not_reported_as_contention(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a mistyped address was reported as a held lock."""
     client = Sandbox().client()
 
@@ -384,7 +384,7 @@ def test_the_holder_is_named(timeout: float) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"12", b'{"host": "a", "since": 1e300}'])
-def test_a_holder_that_says_nothing_useful_is_not_named(value: bytes) -> None:
+def test_a_holder_without_valid_metadata_is_not_named(value: bytes) -> None:
     sandbox = Sandbox()
     sandbox.server.grant(0x1234, 10)
 

@@ -60,7 +60,7 @@ def test_names_are_merged_and_ordered() -> None:
         assert list(held.fences.values()) == sorted(held.fences.values()), "taken in this order"
 
 
-def test_none_is_kept_when_one_is_not_won() -> None:
+def test_no_lock_is_kept_if_one_cannot_be_acquired() -> None:
     sandbox = Sandbox()
     busy = Lock(sandbox.client(), "b").acquire()
     client = sandbox.client()
@@ -75,7 +75,7 @@ def test_none_is_kept_when_one_is_not_won() -> None:
     assert keys(sandbox) == [busy.key]
 
 
-def test_requests() -> None:
+def test_the_number_of_requests_for_several_locks() -> None:
     client = Sandbox().client()
     one = Locks(client, "a")
     three = Locks(client, "a", "b", "c")

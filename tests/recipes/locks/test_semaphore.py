@@ -9,7 +9,7 @@ from coord.recipes._blocking.locks.semaphore import Semaphore
 from tests.support.direct_backend import Sandbox
 
 
-def test_as_many_as_there_are_permits() -> None:
+def test_a_semaphore_admits_as_many_holders_as_it_has_permits() -> None:
     sandbox = Sandbox()
     pool = Semaphore(sandbox.client(), "pool", 2)
 
@@ -23,7 +23,7 @@ def test_as_many_as_there_are_permits() -> None:
     assert repr(one).startswith("<Permit 'pool' RELEASED")
 
 
-def test_requests() -> None:
+def test_the_number_of_requests_for_a_permit() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
     pool = Semaphore(client, "pool", 2)
@@ -90,7 +90,7 @@ def test_permits_must_fit_into_the_limit(weight: int) -> None:
         Semaphore(Sandbox().client(), "pool", 3, weight=weight)
 
 
-def test_other_keys_count_for_nothing() -> None:
+def test_unrelated_keys_take_no_permit() -> None:
     sandbox = Sandbox()
     sandbox.server.put(b"coord/semaphores/pool/places/config", b"")
     pool = Semaphore(sandbox.client(), "pool", 1)

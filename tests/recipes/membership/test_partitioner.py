@@ -242,7 +242,7 @@ def test_changes() -> None:
     assert [next(changes).gained, next(changes).gained] == [False, True]
 
 
-def test_requests() -> None:
+def test_the_number_of_requests_for_joining_a_group() -> None:
     sandbox = Sandbox()
     _, member = join_group(sandbox, 1)
 

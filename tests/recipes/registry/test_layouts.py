@@ -136,7 +136,7 @@ def test_what_traefik_and_coredns_read(layout: Any, name: str, address: str, key
     "fields",
     [{"metadata": {"a": "b"}}, {"weight": 2}, {"zone": "a"}, {"id": "A"}, {"service": "a/b"}, {"service": "Orders"}],
 )
-def test_what_they_cannot_read(layout: Any, fields: Any) -> None:
+def test_fields_that_traefik_and_coredns_cannot_read_are_refused(layout: Any, fields: Any) -> None:
     assert new_instance("orders", "a:1", layout=layout).id != new_instance("orders", "a:1", layout=layout).id
     with pytest.raises(UsageError):
         new_instance(**{"service": "orders", "address": "a:1", "layout": layout, **fields})

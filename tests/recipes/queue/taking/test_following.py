@@ -105,7 +105,7 @@ def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: W
 
 
 @pytest.mark.parametrize(("revisions", "resumes"), [(0, True), (200, False)])
-def test_a_full_worker_stops_watching_until_it_misses_little(
+def test_a_busy_worker_stops_watching_until_it_has_nearly_caught_up(
     sandbox: Sandbox, worker: Worker, revisions: int, resumes: bool
 ) -> None:
     def flood() -> None:
