@@ -125,6 +125,7 @@ def test_events_before_a_confirmed_revision_are_ignored() -> None:
         sandbox.server.put(b"app/a", b"1")
         revision = delete(sandbox, b"app/a")
         assert cache.wait_for(revision).revision == revision
+
         assert catch_up(cache) == []
         assert cache.revision == revision
         assert len(cache) == 0

@@ -358,12 +358,12 @@ def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client = InlineClient(Sandbox(), 1)
     led = list[Leadership]()
 
-    # These errors of the next two requests are temporary.
+    # The next two requests fail with temporary errors.
     client.failures += [SpaceExceeded("full"), ClusterReset("restored")]
     Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1
 
-    # This one is permanent.
+    # A permanent error ends the campaign.
     client.failures.append(PermissionDenied("no"))
     with pytest.raises(PermissionDenied):
         Election(client, "cron").leader_only(led.append).start()

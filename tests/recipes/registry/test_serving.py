@@ -294,6 +294,7 @@ def test_an_outage_before_the_first_write_does_not_prevent_closing(port: None) -
 
 def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
     check = Check()
+
     with (
         coord.connect("memory://") as crashed,
         coord.connect(crashed.endpoints[0]) as client,

@@ -142,6 +142,7 @@ def test_late_events_hide_no_due_job(sandbox: Sandbox, worker: Worker, settles: 
     worker.other.put_many(range(9))
 
     with worker.take() as job:
+        # An urgent job becomes due, and the worker receives no event about it.
         worker.stall()
         worker.other.put("due", priority=0, delay=0.01)
         sandbox.clock.advance(0.6)
