@@ -8,12 +8,14 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
 
 import pytest
 from hypothesis import settings
 
 from coord._system.processes import HANGUP
 from tests.support import golang
+from tests.support.both_apis import APIS, Api
 from tests.support.cluster_runs import FaultInjector
 from tests.support.faulty_cluster import FaultyCluster
 from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
@@ -185,6 +187,13 @@ def _flush_log() -> None:
     """Keep the messages of earlier tests out of this one's log, and from counting towards a burst."""
     if module := sys.modules.get("coord._core.log_queue"):
         module.log_queue.flush()
+
+
+@pytest.fixture(params=APIS)
+def api(request: pytest.FixtureRequest) -> Iterator[Api]:
+    """Run the test once with the blocking API and once with asyncio."""
+    with closing(Api(request.param)) as adapter:
+        yield adapter
 
 
 @pytest.fixture

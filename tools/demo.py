@@ -1,7 +1,7 @@
 """A 30-second demo of coord with real processes: `make demo` or `python tools/demo.py`.
 
-Each actor is a separate process that runs a few lines of typical user code. This script starts the actors, kills some
-of them and narrates the result. It fails if a guarantee is violated.
+Each child process runs a few lines of typical user code. This script starts the processes, kills some of them and
+explains the result. It fails if a guarantee is violated.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def sleeper(name: str) -> None:
 
 def service(name: str, address: str) -> None:
     """Register a service instance."""
-    with coord.connect() as client, client.register("shop", address, metadata={"actor": name}, ttl=TTL):
+    with coord.connect() as client, client.register("shop", address, metadata={"name": name}, ttl=TTL):
         print(f"{name} is registered at {address}", flush=True)
         sys.stdin.read()
     print(f"{name} deregistered", flush=True)
@@ -56,20 +56,20 @@ def visitor() -> None:
             print(f"watcher sees: {change.instance.address} {change.kind.value}", flush=True)
 
 
-class Stage:
-    """Starts actors, and prints and records their output."""
+class Processes:
+    """Starts processes, and prints and records their output."""
 
     def __init__(self) -> None:
-        self._actors: list[subprocess.Popen[str]] = []
-        self._lines: list[tuple[float, str]] = []  # what the actors printed, and when
+        self._children: list[subprocess.Popen[str]] = []
+        self._lines: list[tuple[float, str]] = []  # what the processes printed, and when
         self._line_added = threading.Condition()
 
-    def tell(self, text: str) -> None:
-        """Print a line of narration."""
+    def announce(self, text: str) -> None:
+        """Print the heading of a step."""
         print(f"\n{text}", flush=True)
 
-    def actor(self, *words: str) -> subprocess.Popen[str]:
-        """Start one of the actors in this file."""
+    def start(self, *words: str) -> subprocess.Popen[str]:
+        """Start one of the functions in this file as a process."""
         return self.command(sys.executable, __file__, *words)
 
     def command(self, *words: str) -> subprocess.Popen[str]:
@@ -77,12 +77,12 @@ class Stage:
         child = subprocess.Popen(
             words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
-        self._actors.append(child)
+        self._children.append(child)
         threading.Thread(target=self._listen, args=(child,), daemon=True).start()
         return child
 
     def _listen(self, child: subprocess.Popen[str]) -> None:
-        """Print and record the output of an actor until it exits."""
+        """Print and record the output of a process until it exits."""
         if child.stdout is None:
             return
 
@@ -94,7 +94,7 @@ class Stage:
                 self._line_added.notify_all()
 
     def wait_for(self, text: str, *, since: float = 0.0, timeout: float = 30.0) -> float:
-        """Wait until an actor has printed a line that contains `text`, at `since` or later. Return its timestamp.
+        """Wait until a process has printed a line that contains `text`, at `since` or later. Return its timestamp.
 
         Raises:
             SystemExit: If no such line appears in time.
@@ -108,10 +108,10 @@ class Stage:
 
                 remaining = deadline - time.monotonic()
                 if remaining <= 0 or not self._line_added.wait(remaining):
-                    raise SystemExit(f"the demo failed: no actor printed {text!r} within {timeout:g} s")
+                    raise SystemExit(f"the demo failed: no process printed {text!r} within {timeout:g} s")
 
     def overlaps(self) -> int:
-        """Count the lines printed while more than one actor held the lock; 0 means that there was no overlap."""
+        """Count the lines printed while more than one process held the lock; 0 means that there was no overlap."""
         holders = 0
         overlaps = 0
         for _, line in self._lines:
@@ -123,13 +123,13 @@ class Stage:
                 overlaps += 1
         return overlaps
 
-    def clear(self) -> None:
-        """Stop all actors."""
-        for child in self._actors:
+    def stop_all(self) -> None:
+        """Stop all processes."""
+        for child in self._children:
             if child.poll() is None:
                 child.terminate()
 
-        for child in self._actors:
+        for child in self._children:
             try:
                 child.wait(10)
             except subprocess.TimeoutExpired:
@@ -137,52 +137,54 @@ class Stage:
                 child.wait()
 
 
-def play(stage: Stage) -> None:
-    """Run the demo's scenarios.
+def run_steps(processes: Processes) -> None:
+    """Run the demo's steps.
 
     Raises:
         SystemExit: If a guarantee was violated.
     """
-    stage.tell("1. Three processes, one lock, no configuration. The first starts a local server, and all share it.")
-    workers = [stage.actor("worker", name, "2") for name in ("anna", "bert", "cleo")]
+    processes.announce(
+        "1. Three processes, one lock, no configuration. The first starts a local server, and all share it."
+    )
+    workers = [processes.start("worker", name, "2") for name in ("anna", "bert", "cleo")]
     for child in workers:
         child.wait(60)
-    if any(child.returncode for child in workers) or stage.overlaps():
+    if any(child.returncode for child in workers) or processes.overlaps():
         raise SystemExit("the demo failed: two workers held the lock at the same time, or one failed")
     print("     -> six turns with no overlap; the fencing token increased with each holder.")
 
-    stage.tell("2. The holder is killed with kill -9. Its lease ends, and the next waiter gets the lock.")
-    holder = stage.actor("sleeper", "dora")
-    stage.wait_for("dora enters")
-    stage.actor("worker", "emil", "1")
+    processes.announce("2. The holder is killed with kill -9. Its lease ends, and the next waiter gets the lock.")
+    holder = processes.start("sleeper", "dora")
+    processes.wait_for("dora enters")
+    processes.start("worker", "emil", "1")
     time.sleep(1.0)
     killed = time.monotonic()
     holder.kill()
     print(f"  {killed - _START:5.1f} s  dora is killed", flush=True)
-    passed = stage.wait_for("emil enters", since=killed, timeout=TTL + 10)
+    passed = processes.wait_for("emil enters", since=killed, timeout=TTL + 10)
     print(f"     -> emil acquired the lock {passed - killed:.1f} s later.")
     print(f"        A local server on Linux notices the crash; other servers wait for the TTL, here {TTL} s.")
-    stage.wait_for("emil leaves", since=killed)
+    processes.wait_for("emil leaves", since=killed)
 
-    stage.tell("3. A service registers and is discovered; one instance exits cleanly, the other is killed.")
-    stage.actor("visitor")
-    first = stage.actor("service", "shop-1", "10.0.0.1:8000")
-    second = stage.actor("service", "shop-2", "10.0.0.2:8000")
-    stage.wait_for("10.0.0.1:8000 joined")
-    stage.wait_for("10.0.0.2:8000 joined")
+    processes.announce("3. A service registers and is discovered; one instance exits cleanly, the other is killed.")
+    processes.start("visitor")
+    first = processes.start("service", "shop-1", "10.0.0.1:8000")
+    second = processes.start("service", "shop-2", "10.0.0.2:8000")
+    processes.wait_for("10.0.0.1:8000 joined")
+    processes.wait_for("10.0.0.2:8000 joined")
     assert first.stdin is not None
     first.stdin.close()
-    stage.wait_for("10.0.0.1:8000 left")
+    processes.wait_for("10.0.0.1:8000 left")
     second.kill()
-    stage.wait_for("10.0.0.2:8000 left", timeout=TTL + 10)
+    processes.wait_for("10.0.0.2:8000 left", timeout=TTL + 10)
     print("     -> removed immediately after a clean exit, and within its TTL after a crash.")
 
-    stage.tell("4. The same from the command line.")
+    processes.announce("4. The same from the command line.")
     tool = (sys.executable, "-m", "coord.cli.main")
     program = "import os; print('the command runs under', os.environ['ETCD_LOCK_KEY'])"
-    stage.command(*tool, "lock", NAME, "--", sys.executable, "-c", program).wait(30)
-    stage.wait_for("the command runs under")
-    stage.command(*tool, "status").wait(30)
+    processes.command(*tool, "lock", NAME, "--", sys.executable, "-c", program).wait(30)
+    processes.wait_for("the command runs under")
+    processes.command(*tool, "status").wait(30)
 
 
 @contextmanager
@@ -205,7 +207,7 @@ def own_server() -> Iterator[None]:
 
 
 def main() -> None:
-    """Run the demo, or one of its actors."""
+    """Run the demo, or one of its child processes."""
     warnings.simplefilter("ignore", coord.LocalServerNotice)
     match sys.argv[1:]:
         case ["worker", name, rounds]:
@@ -222,12 +224,12 @@ def main() -> None:
 
 def show() -> None:
     """Run the demo against a private server."""
-    stage = Stage()
+    processes = Processes()
     with own_server():
         try:
-            play(stage)
+            run_steps(processes)
         finally:
-            stage.clear()
+            processes.stop_all()
     print("\nSee README.md for next steps.")
 
 

@@ -8,11 +8,12 @@ Servers and other programs::
     servers              the bundled server and etcd's releases as processes, alone or as a cluster; free ports
     golang               builds etcd, etcdctl and the other Go programs
     etcdctl              runs etcdctl
+    cli                  runs the `coord` command in this process
     postgres             a temporary PostgreSQL server
 
 Clients and stored data::
 
-    any_client           one interface for the blocking and the asyncio client
+    both_apis            runs one test on the blocking and the asyncio API
     direct_backend       a backend without a network or threads, for the unit tests of recipes
     blocked_calls        a call of each kind that watches from now, and the action that ends its wait
     raw_calls            protobuf calls that the client does not expose

@@ -21,7 +21,9 @@ from coord._wire import methods
 from coord.errors import AuthenticationFailed, PermissionDenied, RequestRefused
 from coord.ops import put
 from tests.conftest import make_server
-from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.both_apis import (
+    Api,
+)
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -30,18 +32,13 @@ pytestmark = [pytest.mark.timeout(90), pytest.mark.slow]  # they start many serv
 ROOT = {"user": "root", "password": "secret"}
 
 
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
 @pytest.fixture(scope="session")
-def guarded(server_kind: str) -> Iterator[ServerProcess]:
+def auth_server(server_kind: str) -> Iterator[ServerProcess]:
     """A server with authentication enabled and a token TTL of 3 s. The user `reader` may read under r/."""
     with make_server(server_kind, flags=["--auth-token-ttl=3", "--bcrypt-cost=4"]) as server:
         server.start()
-        with any_client("blocking", server.endpoint) as f:
-            auth = f.client.auth
+        with coord.Client(server.endpoint) as client:
+            auth = client.auth
             auth.add_user("root", "secret")
             auth.grant_role("root", "root")
             auth.add_user("reader", "r")
@@ -52,8 +49,8 @@ def guarded(server_kind: str) -> Iterator[ServerProcess]:
         yield server
 
 
-def tokens_fetched(f: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> int:
-    """Count the token requests made while `f` runs (blocking client only)."""
+def tokens_fetched(action: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> int:
+    """Count the token requests made while `action` runs (blocking client only)."""
     fetched = []
     call = Connection._exchange
 
@@ -64,15 +61,17 @@ def tokens_fetched(f: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> 
 
     with monkeypatch.context() as patched:
         patched.setattr(Connection, "_exchange", counted)
-        f()
+        action()
     return len(fetched)
 
 
-def test_a_configuration_needs_no_access_to_reports(guarded: ServerProcess, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_configuration_needs_no_access_to_reports(
+    auth_server: ServerProcess, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "coord.config")
     with (
-        coord.connect(guarded.endpoint, user="root", password="secret") as root,
-        coord.connect(guarded.endpoint, user="reader", password="r") as reader,
+        coord.connect(auth_server.endpoint, user="root", password="secret") as root,
+        coord.connect(auth_server.endpoint, user="reader", password="r") as reader,
         reader.config("r/app/") as config,
     ):
         until(lambda: caplog.text.count("is not published") == 2, "publishing has been refused")
@@ -82,142 +81,135 @@ def test_a_configuration_needs_no_access_to_reports(guarded: ServerProcess, capl
         assert reader._backend.keeper.live(10) is None
         assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")
         root.delete("r/app/level")
-    assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_user_in_the_arguments_and_in_the_url(guarded: ServerProcess, kind: str, prefix: bytes) -> None:
-    with any_client(kind, guarded.endpoint, **ROOT) as f:
-        f.do(f.client.put(prefix + b"k", "v"))
-    with any_client(kind, guarded.endpoint.replace("http://", "http://root:secret@")) as f:
-        assert f.do(f.client.get(prefix + b"k")).text == "v"
+def test_user_in_the_arguments_and_in_the_url(auth_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    with api.connect(auth_server.endpoint, **ROOT) as client:
+        api.run(client.put(prefix + b"k", "v"))
+    with api.connect(auth_server.endpoint.replace("http://", "http://root:secret@")) as client:
+        assert api.run(client.get(prefix + b"k")).text == "v"
 
 
-def test_wrong_password(guarded: ServerProcess, kind: str) -> None:
-    with any_client(kind, guarded.endpoint, user="root", password="no") as f:
+def test_wrong_password(auth_server: ServerProcess, api: Api) -> None:
+    with api.connect(auth_server.endpoint, user="root", password="no") as client:
         with pytest.raises(AuthenticationFailed) as caught:
-            f.do(f.client.get("a"))
+            api.run(client.get("a"))
         assert caught.value.user == "root"
-        assert "secret" not in repr(f.client)
+        assert "secret" not in repr(client)
 
 
-def test_no_user(guarded: ServerProcess, kind: str) -> None:
-    with any_client(kind, guarded.endpoint) as f, pytest.raises(AuthenticationFailed):
-        f.do(f.client.put("a", "b"))
+def test_no_user(auth_server: ServerProcess, api: Api) -> None:
+    with api.connect(auth_server.endpoint) as client, pytest.raises(AuthenticationFailed):
+        api.run(client.put("a", "b"))
 
 
-def test_permissions(guarded: ServerProcess, kind: str) -> None:
-    with any_client(kind, guarded.endpoint, user="reader", password="r") as f:
-        assert f.do(f.client.get("r/x")) is None
+def test_permissions(auth_server: ServerProcess, api: Api) -> None:
+    with api.connect(auth_server.endpoint, user="reader", password="r") as client:
+        assert api.run(client.get("r/x")) is None
         with pytest.raises(PermissionDenied):
-            f.do(f.client.get("s/x"))
+            api.run(client.get("s/x"))
         with pytest.raises(PermissionDenied):
-            f.do(f.client.put("r/x", "y"))
+            api.run(client.put("r/x", "y"))
         with pytest.raises(PermissionDenied):
-            f.do(f.client.auth.users())
+            api.run(client.auth.users())
 
 
-def test_who_is_there(guarded: ServerProcess, kind: str) -> None:
-    with any_client(kind, guarded.endpoint, **ROOT) as f:
-        auth = f.client.auth
-        assert f.do(auth.users()) == ("reader", "root")
-        assert "reading" in f.do(auth.roles())
-        assert f.do(auth.user_roles("reader")) == ("reading",)
-        assert f.do(auth.permissions("reading")) == (Permission(Access.READ, b"r/", b"r0"),)
+def test_users_roles_and_permissions_are_listed(auth_server: ServerProcess, api: Api) -> None:
+    with api.connect(auth_server.endpoint, **ROOT) as client:
+        auth = client.auth
+        assert api.run(auth.users()) == ("reader", "root")
+        assert "reading" in api.run(auth.roles())
+        assert api.run(auth.user_roles("reader")) == ("reading",)
+        assert api.run(auth.permissions("reading")) == (Permission(Access.READ, b"r/", b"r0"),)
 
 
-def test_changes_of_users_and_roles(guarded: ServerProcess, kind: str) -> None:
-    with any_client(kind, guarded.endpoint, **ROOT) as f:
-        auth = f.client.auth
-        f.do(auth.add_user("new", "1"))
-        f.do(auth.add_role("more"))
-        f.do(auth.grant("more", "m"))
-        f.do(auth.grant_role("new", "more"))
-        with any_client(kind, guarded.endpoint, user="new", password="1") as other:
-            other.do(other.client.put("m", "x"))
-            f.do(auth.revoke("more", "m"))
+def test_changes_of_users_and_roles(auth_server: ServerProcess, api: Api) -> None:
+    with api.connect(auth_server.endpoint, **ROOT) as client:
+        auth = client.auth
+        api.run(auth.add_user("new", "1"))
+        api.run(auth.add_role("more"))
+        api.run(auth.grant("more", "m"))
+        api.run(auth.grant_role("new", "more"))
+        with api.connect(auth_server.endpoint, user="new", password="1") as other:
+            api.run(other.put("m", "x"))
+            api.run(auth.revoke("more", "m"))
             with pytest.raises(PermissionDenied):
-                other.do(other.client.put("m", "x"))
-        f.do(auth.revoke_role("new", "more"))
-        f.do(auth.change_password("new", "2"))
+                api.run(other.put("m", "x"))
+        api.run(auth.revoke_role("new", "more"))
+        api.run(auth.change_password("new", "2"))
         with (
-            any_client(kind, guarded.endpoint, user="new", password="1") as other,
+            api.connect(auth_server.endpoint, user="new", password="1") as other,
             pytest.raises(AuthenticationFailed),
         ):
-            other.do(other.client.get("m"))
-        f.do(auth.delete_user("new"))
-        f.do(auth.delete_role("more"))
+            api.run(other.get("m"))
+        api.run(auth.delete_user("new"))
+        api.run(auth.delete_role("more"))
         with pytest.raises(RequestRefused):
-            f.do(auth.user_roles("new"))
+            api.run(auth.user_roles("new"))
 
 
-def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: bytes, tmp_path: Path) -> None:
+def test_everything_survives_the_end_of_a_token(
+    auth_server: ServerProcess, api: Api, prefix: bytes, tmp_path: Path
+) -> None:
     """Calls, watches, locks and registrations survive token expiry, a server restart and a password change."""
     file = tmp_path / "password"
     name = prefix.decode().strip("/")
     file.write_text("first\n")
 
     def restart() -> None:
-        guarded.probe = False
-        guarded.restart()
+        auth_server.probe = False
+        auth_server.restart()
 
     def change_password() -> None:
         file.write_text("second\n")
-        root.client.auth.change_password(name, "second", timeout=20)
+        root.auth.change_password(name, "second", timeout=20)
 
-    with any_client("blocking", guarded.endpoint, **ROOT) as root:
-        root.client.auth.add_user(name, "first")
-        root.client.auth.add_role(name)
-        root.client.auth.grant(name, prefix, prefix=True)  # recipes need no keys outside their namespace
-        root.client.auth.grant_role(name, name)
-        with any_client(kind, guarded.endpoint, timeout=20, user=name, password=file, namespace=prefix) as f:
-            client = f.client
-            lock = f.do(client.lock("lock", ttl=12).acquire())
-            registration = enter(f, lambda: client.register("shop", "a:1", ttl=12))
-            watch = enter(f, lambda: client.watch("k"))
-            for disturb in (partial(wait_until_tokens_die, guarded), restart, change_password):
+    with coord.Client(auth_server.endpoint, **ROOT) as root:
+        root.auth.add_user(name, "first")
+        root.auth.add_role(name)
+        root.auth.grant(name, prefix, prefix=True)  # recipes need no keys outside their namespace
+        root.auth.grant_role(name, name)
+        with api.connect(auth_server.endpoint, timeout=20, user=name, password=file, namespace=prefix) as client:
+            lock = api.run(client.lock("lock", ttl=12).acquire())
+            registration = api.enter(client.register("shop", "a:1", ttl=12))
+            watch = api.enter(client.watch("k"))
+            for disturb in (partial(wait_until_tokens_expire, auth_server), restart, change_password):
                 disturb()
                 # Make no call on this client at first, because it would fetch a new token for the others.
-                root.client.get(prefix + b"k", timeout=20)  # a write would not be retried after the restart
-                root.client.put(prefix + b"k", "by root", timeout=20)
-                assert f.do(watch.next(timeout=20)).events[0].item.text == "by root"
+                root.get(prefix + b"k", timeout=20)  # a write would not be retried after the restart
+                root.put(prefix + b"k", "by root", timeout=20)
+                assert api.run(watch.next(timeout=20)).events[0].item.text == "by root"
                 wait_for_renewal(lock)
-                revision = f.do(client.put("k", "x")).header.revision
-                assert f.do(client.get("k")).mod_revision == revision
-                assert [event.item.mod_revision for event in f.do(watch.next(timeout=20)).events] == [revision]
-                assert f.do(client.txn().then(put("t", "x")).commit()).succeeded
-                assert f.do(client.members())
-                assert f.do(client.auth.user_roles(name)) == (name,)
+                revision = api.run(client.put("k", "x")).header.revision
+                assert api.run(client.get("k")).mod_revision == revision
+                assert [event.item.mod_revision for event in api.run(watch.next(timeout=20)).events] == [revision]
+                assert api.run(client.txn().then(put("t", "x")).commit()).succeeded
+                assert api.run(client.members())
+                assert api.run(client.auth.user_roles(name)) == (name,)
                 assert lock.state is LeaseState.HELD
-                f.do(lock.put("owned", "x"))
-                f.do(registration.update(metadata={"at": f"revision {revision}"}))
-                stored = f.do(client.range("", prefix=True)).items
+                api.run(lock.put("owned", "x"))
+                api.run(registration.update(metadata={"at": f"revision {revision}"}))
+                stored = api.run(client.range("", prefix=True)).items
                 assert any(f"revision {revision}" in item.text for item in stored), "the instance is not registered"
-                assert f.do(client.delete("t")).deleted == 1
-                assert f.do(client.status()).leader
-                another = f.do(client.lock("another", ttl=30 + revision % 1000).acquire())  # needs another lease
-                f.do(another.release())
-            f.do(watch.close())
-            f.do(registration.close())
-            f.do(lock.release())
-        root.client.auth.delete_role(name, timeout=20)
-        root.client.auth.delete_user(name, timeout=20)
+                assert api.run(client.delete("t")).deleted == 1
+                assert api.run(client.status()).leader
+                another = api.run(client.lock("another", ttl=30 + revision % 1000).acquire())  # needs another lease
+                api.run(another.release())
+            api.run(watch.close())
+            api.run(registration.close())
+            api.run(lock.release())
+        root.auth.delete_role(name, timeout=20)
+        root.auth.delete_user(name, timeout=20)
 
 
 def wait_for_renewal(lock: Any) -> None:
+    """Wait until the lock's expiry has moved by more than a second."""
     expiry = time.monotonic() + lock.remaining()
     until(lambda: lock.remaining() > max(0, expiry + 1 - time.monotonic()), "a renewal")
 
 
-def enter(f: AnyClient, make: Callable[[], Any]) -> Any:
-    """Create and enter a context manager. Async ones must be created on their loop."""
-
-    async def entered() -> Any:
-        return await make().__aenter__()
-
-    return make().__enter__() if f.kind == "blocking" else f.do(entered())
-
-
-def wait_until_tokens_die(server: ServerProcess) -> None:
+def wait_until_tokens_expire(server: ServerProcess) -> None:
     """Wait until tokens fetched now expire. Using a token renews it, so each of many is probed only once."""
     with grpc.insecure_channel(server.target) as channel:
         authenticate = channel.unary_unary(methods.AUTHENTICATE.path)
@@ -231,49 +223,49 @@ def wait_until_tokens_die(server: ServerProcess) -> None:
                 read(methods.KV_RANGE.request(key=b"a").SerializeToString(), metadata=(("token", token),))
             except grpc.RpcError:
                 return
-    pytest.fail("tokens do not die")
+    pytest.fail("tokens do not expire")
 
 
 def test_refused_token_is_fetched_once_for_all(
-    guarded: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
+    auth_server: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with any_client("blocking", guarded.endpoint, **ROOT) as f:
-        f.client.put(prefix + b"k", "1")
-        f.client._core.login.metadata = (("token", "nonsense.1"),)
+    with coord.Client(auth_server.endpoint, **ROOT) as client:
+        client.put(prefix + b"k", "1")
+        client._core.login.metadata = (("token", "nonsense.1"),)
 
-        def many() -> None:
-            threads = [threading.Thread(target=f.client.get, args=(prefix + b"k",)) for _ in range(20)]
+        def read_in_threads() -> None:
+            threads = [threading.Thread(target=client.get, args=(prefix + b"k",)) for _ in range(20)]
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
 
-        assert 1 <= tokens_fetched(many, monkeypatch) <= 2
+        assert 1 <= tokens_fetched(read_in_threads, monkeypatch) <= 2
 
 
 def test_a_server_without_authentication_is_asked_for_a_token_once(
     server: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with any_client("blocking", server.endpoint, **ROOT) as f:
+    with coord.Client(server.endpoint, **ROOT) as client:
 
-        def several() -> None:
+        def write_three_times() -> None:
             for _ in range(3):
-                f.client.put(prefix + b"k", "1")
+                client.put(prefix + b"k", "1")
 
-        assert tokens_fetched(several, monkeypatch) == 1
+        assert tokens_fetched(write_three_times, monkeypatch) == 1
 
 
 def test_authentication_is_enabled_and_disabled_while_a_client_runs(
-    fresh_server: Callable[..., ServerProcess], kind: str
+    fresh_server: Callable[..., ServerProcess], api: Api
 ) -> None:
     server = fresh_server("--bcrypt-cost=4")
-    with any_client(kind, server.endpoint, **ROOT) as f:
-        auth = f.client.auth
-        f.do(f.client.put("a", "1"))
-        f.do(auth.add_user("root", "secret"))
-        f.do(auth.grant_role("root", "root"))
-        f.do(auth.enable())
-        f.do(f.client.put("a", "2"))
-        f.do(auth.disable())
-        f.do(f.client.put("a", "3"))
-        assert f.do(f.client.get("a")).text == "3"
+    with api.connect(server.endpoint, **ROOT) as client:
+        auth = client.auth
+        api.run(client.put("a", "1"))
+        api.run(auth.add_user("root", "secret"))
+        api.run(auth.grant_role("root", "root"))
+        api.run(auth.enable())
+        api.run(client.put("a", "2"))
+        api.run(auth.disable())
+        api.run(client.put("a", "3"))
+        assert api.run(client.get("a")).text == "3"

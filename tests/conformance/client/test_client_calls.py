@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,92 +24,94 @@ from coord.errors import (
     UsageError,
 )
 from coord.ops import Order, Target, missing, mod_revision, value, version
-from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.both_apis import (
+    Api,
+)
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.timeout(60)
 
 
-@pytest.fixture(params=KINDS)
-def f(request: pytest.FixtureRequest, endpoint: str, prefix: bytes) -> Iterator[AnyClient]:
+@pytest.fixture
+def client(api: Api, endpoint: str, prefix: bytes) -> Iterator[Any]:
     """A client with its own namespace."""
-    with any_client(request.param, endpoint, namespace=prefix, timeout=20) as made:
-        yield made
+    with api.connect(endpoint, namespace=prefix, timeout=20) as client:
+        yield client
 
 
-def defragments(f: AnyClient) -> bool:
+def try_defragment(api: Api, client: Any) -> bool:
     """Reclaim free space, if the server supports it."""
     try:
-        f.do(f.client.maintenance.defragment(f.client.endpoints[0]))
+        api.run(client.maintenance.defragment(client.endpoints[0]))
     except Unsupported:
         return False
     return True
 
 
-def test_put_get_delete(f: AnyClient) -> None:
-    first = f.do(f.client.put("k", "1"))
+def test_put_get_delete(api: Api, client: Any) -> None:
+    first = api.run(client.put("k", "1"))
     assert first.previous is None
-    second = f.do(f.client.put(b"k", b"2", previous=True))
+    second = api.run(client.put(b"k", b"2", previous=True))
     assert second.revision > first.revision
     assert second.previous.text == "1"
-    found = f.do(f.client.get("k"))
+    found = api.run(client.get("k"))
     assert found.key == b"k"
     assert found.text == "2"
     assert found.version == 2
     assert found.create_revision == first.revision
     assert found.mod_revision == second.revision
-    assert f.do(f.client.get("k", revision=first.revision)).text == "1"
-    assert f.do(f.client.get("k", serializable=True)).text == "2"
-    gone = f.do(f.client.delete("k", previous=True))
-    assert gone.deleted == 1
-    assert [item.text for item in gone.previous] == ["2"]
-    assert f.do(f.client.get("k")) is None
-    assert f.do(f.client.delete("k")).deleted == 0
+    assert api.run(client.get("k", revision=first.revision)).text == "1"
+    assert api.run(client.get("k", serializable=True)).text == "2"
+    deleted = api.run(client.delete("k", previous=True))
+    assert deleted.deleted == 1
+    assert [item.text for item in deleted.previous] == ["2"]
+    assert api.run(client.get("k")) is None
+    assert api.run(client.delete("k")).deleted == 0
 
 
-def test_range(f: AnyClient) -> None:
+def test_range(api: Api, client: Any) -> None:
     for number in range(5):
-        f.do(f.client.put(f"a/{number}", str(9 - number)))
-    f.do(f.client.put("b", "x"))
-    everything = f.do(f.client.range("", prefix=True))
+        api.run(client.put(f"a/{number}", str(9 - number)))
+    api.run(client.put("b", "x"))
+    everything = api.run(client.range("", prefix=True))
     assert [item.name for item in everything.items] == ["a/0", "a/1", "a/2", "a/3", "a/4", "b"]
-    assert f.do(f.client.range("a/3", from_key=True)).count == 3
-    assert f.do(f.client.range("a/1", range_end="a/3")).count == 2
-    some = f.do(f.client.range("a/", prefix=True, limit=2, order=Order.DESCEND, target=Target.KEY))
-    assert [item.name for item in some.items] == ["a/4", "a/3"]
-    assert some.more
-    assert some.count == 5
-    by_value = f.do(f.client.range("a/", prefix=True, order=Order.ASCEND, target=Target.VALUE))
+    assert api.run(client.range("a/3", from_key=True)).count == 3
+    assert api.run(client.range("a/1", range_end="a/3")).count == 2
+    last_two = api.run(client.range("a/", prefix=True, limit=2, order=Order.DESCEND, target=Target.KEY))
+    assert [item.name for item in last_two.items] == ["a/4", "a/3"]
+    assert last_two.more
+    assert last_two.count == 5
+    by_value = api.run(client.range("a/", prefix=True, order=Order.ASCEND, target=Target.VALUE))
     assert by_value.first.name == "a/4"
-    assert f.do(f.client.range("a/", prefix=True, keys_only=True)).first.value == b""
-    counted = f.do(f.client.range("a/", prefix=True, count_only=True))
+    assert api.run(client.range("a/", prefix=True, keys_only=True)).first.value == b""
+    counted = api.run(client.range("a/", prefix=True, count_only=True))
     assert counted.count == 5
     assert counted.items == ()
-    assert f.do(f.client.read(ops.Get(b"a/", b"a0", min_mod_revision=some.items[0].mod_revision))).items
-    assert f.do(f.client.delete("a/", prefix=True)).deleted == 5
+    assert api.run(client.read(ops.Get(b"a/", b"a0", min_mod_revision=last_two.items[0].mod_revision))).items
+    assert api.run(client.delete("a/", prefix=True)).deleted == 5
 
 
-def test_namespace_holds(f: AnyClient, endpoint: str, prefix: bytes) -> None:
+def test_a_client_is_confined_to_its_namespace(api: Api, client: Any, endpoint: str, prefix: bytes) -> None:
     """Keys outside the namespace cannot be read or deleted, even with an unbounded range."""
-    with any_client(f.kind, endpoint) as outside:
-        outside.do(outside.client.put(prefix[:-1] + b"0", "neighbour"))
-        f.do(f.client.put("k", "mine"))
-        assert outside.do(outside.client.get(prefix + b"k")).text == "mine"
-        assert [item.key for item in f.do(f.client.range("", prefix=True)).items] == [b"k"]
-        assert [item.key for item in f.do(f.client.range("\x00", from_key=True)).items] == [b"k"]
-        assert f.do(f.client.delete("", from_key=True)).deleted == 1
-        assert outside.do(outside.client.get(prefix[:-1] + b"0")).text == "neighbour"
-        outside.do(outside.client.delete(prefix[:-1] + b"0"))
+    with api.connect(endpoint) as outside:
+        api.run(outside.put(prefix[:-1] + b"0", "neighbour"))
+        api.run(client.put("k", "mine"))
+        assert api.run(outside.get(prefix + b"k")).text == "mine"
+        assert [item.key for item in api.run(client.range("", prefix=True)).items] == [b"k"]
+        assert [item.key for item in api.run(client.range("\x00", from_key=True)).items] == [b"k"]
+        assert api.run(client.delete("", from_key=True)).deleted == 1
+        assert api.run(outside.get(prefix[:-1] + b"0")).text == "neighbour"
+        api.run(outside.delete(prefix[:-1] + b"0"))
 
 
-def test_scan(f: AnyClient) -> None:
+def test_scan(api: Api, client: Any) -> None:
     for number in range(25):
-        f.do(f.client.put(f"s/{number:02}", "x"))
-    f.do(f.client.put("t", "x"))
+        api.run(client.put(f"s/{number:02}", "x"))
+    api.run(client.put("t", "x"))
     for page in (1, 7, 25, 26, 1000):
-        found = [item.name for item in f.do(f.client.scan("s/", page=page))]
+        found = [item.name for item in api.run(client.scan("s/", page=page))]
         assert found == [f"s/{number:02}" for number in range(25)]
-    assert list(f.do(f.client.scan("none/"))) == []
+    assert list(api.run(client.scan("none/"))) == []
 
 
 def test_scan_shows_one_revision(endpoint: str, prefix: bytes) -> None:
@@ -123,175 +126,173 @@ def test_scan_shows_one_revision(endpoint: str, prefix: bytes) -> None:
         assert seen == [(f"s/{number}", "old") for number in range(10)]
 
 
-def test_txn(f: AnyClient) -> None:
-    made = f.do(f.client.txn().when(missing("k")).put("k", "1").get("k").commit())
-    assert made
-    assert made.range(1).first.text == "1"
-    lost = f.do(f.client.txn().when(missing("k")).put("k", "2").otherwise(ops.get("k")).commit())
-    assert not lost
-    assert lost.range(0).first.text == "1"
-    revision = made.header.revision
-    both = f.client.txn().when(value("k") == "1", mod_revision("k") == revision, version("k") < 2)
-    moved = f.do(both.delete("k", previous=True).put("l", "3").commit())
+def test_txn(api: Api, client: Any) -> None:
+    created = api.run(client.txn().when(missing("k")).put("k", "1").get("k").commit())
+    assert created
+    assert created.range(1).first.text == "1"
+    failed = api.run(client.txn().when(missing("k")).put("k", "2").otherwise(ops.get("k")).commit())
+    assert not failed
+    assert failed.range(0).first.text == "1"
+    revision = created.header.revision
+    guarded = client.txn().when(value("k") == "1", mod_revision("k") == revision, version("k") < 2)
+    moved = api.run(guarded.delete("k", previous=True).put("l", "3").commit())
     assert [item.text for item in moved.results[0].previous] == ["1"]
     assert moved.results[1].previous is None
     inner = ops.Txn((missing("x"),), (ops.put("x", "y"), ops.get("x")), ())
-    nested = f.do(f.client.txn().then(inner, ops.get("x")).commit())
+    nested = api.run(client.txn().then(inner, ops.get("x")).commit())
     assert nested.results[0].results[1].first.key == b"x"
     assert isinstance(nested.results[1], RangeResult)
 
 
-def test_txn_takes_only_its_words(f: AnyClient) -> None:
+def test_txn_rejects_other_types_than_comparisons_and_operations(api: Api, client: Any) -> None:
     with pytest.raises(UsageError):
-        f.client.txn().when("k" == "x")
+        client.txn().when("k" == "x")
     with pytest.raises(UsageError):
-        f.client.txn().then("k")
+        client.txn().then("k")
 
 
-def test_lease(f: AnyClient) -> None:
-    lease = f.do(f.client.lease.grant(timedelta(minutes=10)))
+def test_lease(api: Api, client: Any) -> None:
+    lease = api.run(client.lease.grant(timedelta(minutes=10)))
     assert lease.ttl == 600
-    f.do(f.client.put("k", "x", lease=lease.id))
-    assert f.do(f.client.get("k")).lease == lease.id
-    info = f.do(f.client.lease.time_to_live(lease.id, keys=True))
+    api.run(client.put("k", "x", lease=lease.id))
+    assert api.run(client.get("k")).lease == lease.id
+    info = api.run(client.lease.time_to_live(lease.id, keys=True))
     assert info.exists
     assert info.granted == 600
     assert info.keys == (b"k",)
-    assert f.do(f.client.lease.keep_alive_once(lease.id)).ttl == 600
-    assert lease.id in f.do(f.client.lease.list())
+    assert api.run(client.lease.keep_alive_once(lease.id)).ttl == 600
+    assert lease.id in api.run(client.lease.list())
     with pytest.raises(RequestRefused):
-        f.do(f.client.lease.grant(600, id=lease.id))
-    f.do(f.client.put("k", "y", keep_lease=True))
-    assert f.do(f.client.get("k")).lease == lease.id
-    f.do(f.client.lease.revoke(lease.id))
-    assert f.do(f.client.get("k")) is None
-    assert not f.do(f.client.lease.time_to_live(lease.id)).exists
-    for refused in (f.client.lease.revoke, f.client.lease.keep_alive_once):
+        api.run(client.lease.grant(600, id=lease.id))
+    api.run(client.put("k", "y", keep_lease=True))
+    assert api.run(client.get("k")).lease == lease.id
+    api.run(client.lease.revoke(lease.id))
+    assert api.run(client.get("k")) is None
+    assert not api.run(client.lease.time_to_live(lease.id)).exists
+    for refused in (client.lease.revoke, client.lease.keep_alive_once):
         with pytest.raises(LeaseNotFound):
-            f.do(refused(lease.id))
+            api.run(refused(lease.id))
     with pytest.raises(LeaseNotFound):
-        f.do(f.client.put("k", "x", lease=lease.id))
+        api.run(client.put("k", "x", lease=lease.id))
 
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), 1e300, True, None, "10"])
-def test_lease_needs_a_time(f: AnyClient, ttl: object) -> None:
+def test_an_invalid_ttl_is_rejected(api: Api, client: Any, ttl: object) -> None:
     """Regression: a session with such a TTL crashed the keeper, losing all of the client's leases."""
-    for ask in (f.client.lease.grant, f.client.session):
+    for request_lease in (client.lease.grant, client.session):
         with pytest.raises(UsageError):
-            f.do(ask(ttl))
+            api.run(request_lease(ttl))
 
 
-def test_large_values(f: AnyClient) -> None:
+def test_large_values(api: Api, client: Any) -> None:
     """Responses larger than gRPC's default of 4 MiB, and requests larger than the server accepts."""
     for number in range(6):
-        f.do(f.client.put(f"l/{number}", b"x" * 1_000_000))
-    assert len(f.do(f.client.range("l/", prefix=True)).items) == 6
+        api.run(client.put(f"l/{number}", b"x" * 1_000_000))
+    assert len(api.run(client.range("l/", prefix=True)).items) == 6
     for size in (1_800_000, 3_000_000):
         with pytest.raises(RequestTooLarge):
-            f.do(f.client.put("large", b"x" * size))
-    f.do(f.client.delete("l/", prefix=True))
+            api.run(client.put("large", b"x" * size))
+    api.run(client.delete("l/", prefix=True))
 
 
-def test_future_revision(f: AnyClient) -> None:
+def test_future_revision(api: Api, client: Any) -> None:
     with pytest.raises(RequestRefused) as caught:
-        f.do(f.client.get("k", revision=2**40))
+        api.run(client.get("k", revision=2**40))
     assert caught.value.code == 11
     assert caught.value.attempts == 1
     with pytest.raises(RequestRefused):
-        f.do(f.client.compact(2**40))
+        api.run(client.compact(2**40))
 
 
-def test_refusals(f: AnyClient) -> None:
+def test_refusals(api: Api, client: Any) -> None:
     with pytest.raises(RequestRefused, match="duplicate key"):
-        f.do(f.client.txn().put("k").put("k").commit())
+        api.run(client.txn().put("k").put("k").commit())
     with pytest.raises(RequestRefused, match="key not found"):
-        f.do(f.client.put("none", keep_lease=True))
+        api.run(client.put("none", keep_lease=True))
     for wrong in ({"limit": -1}, {"prefix": True, "from_key": True}):
         with pytest.raises(UsageError):
-            f.do(f.client.range("k", **wrong))
+            api.run(client.range("k", **wrong))
     with pytest.raises(UsageError):
-        f.do(f.client.put("", "x"))
+        api.run(client.put("", "x"))
     for wrong_time in (-1, "5", float("nan")):
         with pytest.raises(UsageError):
-            f.do(f.client.get("k", timeout=wrong_time))
+            api.run(client.get("k", timeout=wrong_time))
 
 
-def test_status_and_members(f: AnyClient, server: ServerProcess) -> None:
-    status = f.do(f.client.status())
+def test_status_and_members(api: Api, client: Any, server: ServerProcess) -> None:
+    status = api.run(client.status())
     assert status.endpoint == server.target
     assert status.version.startswith("3.")
     assert status.leader == status.header.member_id != 0
-    assert f.do(f.client.status(server.endpoint)).raft_term == status.raft_term
-    (member,) = f.do(f.client.members())
+    assert api.run(client.status(server.endpoint)).raft_term == status.raft_term
+    (member,) = api.run(client.members())
     assert member.id == status.leader
     assert member.client_urls == (server.endpoint,)
-    assert f.do(f.client.members(serializable=True)) == (member,)
-    assert str(f.do(f.client.leader())) == server.target
+    assert api.run(client.members(serializable=True)) == (member,)
+    assert str(api.run(client.leader())) == server.target
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_compaction(fresh_server: Callable[..., ServerProcess], kind: str) -> None:
-    with any_client(kind, fresh_server().endpoint) as f:
-        first = f.do(f.client.put("k", "1")).revision
-        second = f.do(f.client.put("k", "2")).revision
-        f.do(f.client.compact(second, physical=True))
+def test_compaction(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
+    with api.connect(fresh_server().endpoint) as client:
+        first = api.run(client.put("k", "1")).revision
+        second = api.run(client.put("k", "2")).revision
+        api.run(client.compact(second, physical=True))
         with pytest.raises(Compacted):
-            f.do(f.client.get("k", revision=first))
+            api.run(client.get("k", revision=first))
         with pytest.raises(Compacted):
-            f.do(f.client.compact(second))
-        assert f.do(f.client.get("k", revision=second)).text == "2"
+            api.run(client.compact(second))
+        assert api.run(client.get("k", revision=second)).text == "2"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_hash(fresh_server: Callable[..., ServerProcess], kind: str) -> None:
-    with any_client(kind, fresh_server().endpoint) as f:
-        revision = f.do(f.client.put("k", "1")).revision
+def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
+    with api.connect(fresh_server().endpoint) as client:
+        revision = api.run(client.put("k", "1")).revision
         try:
-            first = f.do(f.client.maintenance.hash_kv())
+            first = api.run(client.maintenance.hash_kv())
         except Unsupported:
             pytest.skip("this server has no hashes")
-        f.do(f.client.put("k", "2"))
-        assert f.do(f.client.maintenance.hash_kv(revision=revision)).hash == first.hash
-        assert f.do(f.client.maintenance.hash_kv()).hash != first.hash
+        api.run(client.put("k", "2"))
+        assert api.run(client.maintenance.hash_kv(revision=revision)).hash == first.hash
+        assert api.run(client.maintenance.hash_kv()).hash != first.hash
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_no_space(fresh_server: Callable[..., ServerProcess], kind: str) -> None:
+def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
     server = fresh_server("--quota-backend-bytes=200000", "--auto-compaction-retention=0")  # the alarm stays
-    with any_client(kind, server.endpoint) as f:
+    with api.connect(server.endpoint) as client:
         refused = None
         for number in range(2000):
             try:
-                f.do(f.client.put(f"k{number}", b"x" * 5000))
+                api.run(client.put(f"k{number}", b"x" * 5000))
             except SpaceExceeded as error:
                 refused = error
                 break
         assert refused is not None
         assert refused.outcome_known
         with pytest.raises(SpaceExceeded):
-            f.do(f.client.session(7, timeout=None))  # a prerequisite for locks and registrations
-        assert f.do(f.client.get("k0")) is not None
-        (alarm,) = f.do(f.client.maintenance.alarms())
+            api.run(client.session(7, timeout=None))  # a prerequisite for locks and registrations
+        assert api.run(client.get("k0")) is not None
+        (alarm,) = api.run(client.maintenance.alarms())
         assert alarm.kind == "NOSPACE"
-        f.do(f.client.delete("k", prefix=True))
-        f.do(f.client.compact(f.do(f.client.range("k", prefix=True)).header.revision, physical=True))
-        if defragments(f):
-            assert f.do(f.client.maintenance.disarm()) == (alarm,)
-            assert f.do(f.client.maintenance.alarms()) == ()
-            f.do(f.client.put("k", "fits again"))
+        api.run(client.delete("k", prefix=True))
+        revision = api.run(client.range("k", prefix=True)).header.revision
+        api.run(client.compact(revision, physical=True))
+        if try_defragment(api, client):
+            assert api.run(client.maintenance.disarm()) == (alarm,)
+            assert api.run(client.maintenance.alarms()) == ()
+            api.run(client.put("k", "fits again"))
 
 
-def test_snapshot(f: AnyClient, tmp_path: Path) -> None:
+def test_snapshot(api: Api, client: Any, tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
-    size = f.do(f.client.maintenance.snapshot(path))
+    size = api.run(client.maintenance.snapshot(path))
     assert path.stat().st_size == size > 10_000
     assert [entry.name for entry in tmp_path.iterdir()] == ["snapshot"]
 
 
-def test_repr(f: AnyClient, server: ServerProcess, prefix: bytes) -> None:
-    f.do(f.client.get("k"))
-    assert server.target in repr(f.client)
-    assert prefix.decode() in repr(f.client)
+def test_repr(api: Api, client: Any, server: ServerProcess, prefix: bytes) -> None:
+    api.run(client.get("k"))
+    assert server.target in repr(client)
+    assert prefix.decode() in repr(client)
 
 
 def test_unclosed_clients_are_reported(endpoint: str) -> None:

@@ -14,23 +14,21 @@ from typing import Any
 
 import pytest
 
+from coord import Client
 from coord._client import address
 from coord._client.client import AsyncClient
 from coord._client.connection import retry
 from coord._core.model import KeyValue, LeaseState
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, OutcomeUnknown, Unavailable, UsageError
 from tests.conftest import make_server
-from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.both_apis import (
+    Api,
+)
 from tests.support.servers import Port, ServerProcess
 from tests.support.timing import check_elapsed
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(90), pytest.mark.slow]  # they start many servers
-
-
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
 
 
 @pytest.fixture(scope="session")
@@ -48,12 +46,18 @@ def dead_port() -> Iterator[str]:
 
 
 @pytest.fixture
-def mute_port() -> Iterator[str]:
+def silent_port() -> Iterator[str]:
     """Accepts connections but never responds, like the kernel of a machine whose server is frozen."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen(50)
         yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def is_stopped(task: Path) -> bool:
+    """Return whether the thread with this folder in /proc is stopped."""
+    state = (task / "stat").read_text().rpartition(")")[2].split()[0]
+    return state == "T"
 
 
 @contextmanager
@@ -62,230 +66,229 @@ def frozen(server: ServerProcess) -> Iterator[None]:
     server.pause()
     try:
         tasks = Path(f"/proc/{server.pid}/task")
-        while any((task / "stat").read_text().rpartition(")")[2].split()[0] != "T" for task in tasks.iterdir()):
+        while not all(is_stopped(task) for task in tasks.iterdir()):
             pass
         yield
     finally:
         server.resume()
 
 
-def background(work: Callable[[], object]) -> Callable[[], None]:
-    """Run in a thread and return a function that waits for the result."""
+def start_thread(work: Callable[[], object]) -> Callable[[], None]:
+    """Run in a thread and return its `join`."""
     thread = threading.Thread(target=work)
     thread.start()
     return thread.join
+
+
+def has_failed_once(client: Any) -> bool:
+    """Return whether an attempt to reach the client's only endpoint has failed."""
+    endpoints = client._core.endpoints
+    return endpoints._rests[endpoints.all[0]].failures != 0
 
 
 def key(prefix: bytes) -> bytes:
     return prefix + b"k"
 
 
-def test_read_rides_through_a_restart(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
-    with any_client(kind, own_server.endpoint, timeout=30) as f:
-        f.do(f.client.put(key(prefix), "kept"))
+def test_read_rides_through_a_restart(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    with api.connect(own_server.endpoint, timeout=30) as client:
+        api.run(client.put(key(prefix), "kept"))
         own_server.kill()
-        joined = background(own_server.start)
-        found = f.do(f.client.get(key(prefix)))
-        joined()
+        join = start_thread(own_server.start)
+        found = api.run(client.get(key(prefix)))
+        join()
         assert found is not None
         assert found.text == "kept"
 
 
-def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
+def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
     """Each put increments the version: always if acknowledged, possibly if unknown, never if failed."""
-    with any_client(kind, own_server.endpoint, timeout=30) as f:
-        done = unknown = 0
+    with api.connect(own_server.endpoint, timeout=30) as client:
+        acknowledged = 0
+        unknown = 0
         restarting = threading.Thread(target=own_server.restart)
         restarting.start()
-        while restarting.is_alive() or not done:
+        while restarting.is_alive() or not acknowledged:
             try:
-                f.do(f.client.put(key(prefix), "x"))
-                done += 1
+                api.run(client.put(key(prefix), "x"))
+                acknowledged += 1
             except OutcomeUnknown:
                 unknown += 1
         restarting.join()
-        assert done <= f.do(f.client.get(key(prefix))).version <= done + unknown
+        assert acknowledged <= api.run(client.get(key(prefix))).version <= acknowledged + unknown
         assert unknown <= 1
 
 
 @pytest.mark.real_time("the call must end at its own timeout")
-def test_nobody_there(dead_port: str, kind: str) -> None:
-    with any_client(kind, dead_port) as f:
+def test_an_unreachable_server_is_retried_until_the_timeout(dead_port: str, api: Api) -> None:
+    with api.connect(dead_port) as client:
         began = time.monotonic()
         with pytest.raises(Unavailable) as caught:
-            f.do(f.client.put("a", "b", timeout=1))
+            api.run(client.put("a", "b", timeout=1))
         check_elapsed(began, 3, "the call")
         assert caught.value.attempts > 1
         assert caught.value.endpoint == dead_port
         assert caught.value.outcome_known
 
 
-def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
+def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
     def attempt() -> str:
         try:
-            f.do(f.client.event(key(prefix)).wait(0))
+            api.run(client.event(key(prefix)).wait(0))
         except CallTimeout as error:
             return "skipped" if "has been unreachable for" in str(error) else "attempted"
         return "answered"
 
-    with any_client(kind, own_server.endpoint, timeout=0.5) as f:
+    with api.connect(own_server.endpoint, timeout=0.5) as client:
         with frozen(own_server):
             assert attempt() == "attempted"
             until(lambda: attempt() == "skipped", "calls are no longer attempted")
-        until(
-            lambda: f.client._reset_detector.monitor.outage is None, "the end of the outage is detected without a call"
-        )
+        until(lambda: client._reset_detector.monitor.outage is None, "the end of the outage is detected without a call")
         until(lambda: attempt() == "answered", "calls work again")
 
 
-def test_a_deleted_key_is_noticed_after_a_reconnect(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
+def test_a_deleted_key_is_noticed_after_a_reconnect(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
     def is_lost_after_an_outage() -> bool:
         with frozen(own_server), pytest.raises(CallTimeout):
-            f.do(f.client.get(key(prefix), timeout=0.3))
-        f.do(f.client.get(key(prefix)))
+            api.run(client.get(key(prefix), timeout=0.3))
+        api.run(client.get(key(prefix)))
         return bool(held.lost)
 
-    with any_client(kind, own_server.endpoint, timeout=20) as f:
-        held = f.do(f.client.lock(key(prefix), ttl=3600).acquire())
-        f.do(f.client.delete(held.key))
+    with api.connect(own_server.endpoint, timeout=20) as client:
+        held = api.run(client.lock(key(prefix), ttl=3600).acquire())
+        api.run(client.delete(held.key))
         until(is_lost_after_an_outage, "the guard is lost")
         assert held.cause == "revoked"
 
 
-def test_timeout_zero_makes_one_attempt(dead_port: str, kind: str) -> None:
-    with any_client(kind, dead_port) as f:
+def test_timeout_zero_makes_one_attempt(dead_port: str, api: Api) -> None:
+    with api.connect(dead_port) as client:
         with pytest.raises(Unavailable) as caught:
-            f.do(f.client.put("a", "b", timeout=0))
+            api.run(client.put("a", "b", timeout=0))
         assert caught.value.attempts == 1
 
 
-def test_failover_from_a_dead_endpoint(own_server: ServerProcess, dead_port: str, kind: str, prefix: bytes) -> None:
+def test_failover_from_a_dead_endpoint(own_server: ServerProcess, dead_port: str, api: Api, prefix: bytes) -> None:
     """This holds regardless of which of the two is tried first."""
     for _ in range(6):
-        with any_client(kind, f"{dead_port},{own_server.target}", timeout=20) as f:
-            f.do(f.client.put(key(prefix), "x"))
-            assert f.do(f.client.get(key(prefix))) is not None
+        with api.connect(f"{dead_port},{own_server.target}", timeout=20) as client:
+            api.run(client.put(key(prefix), "x"))
+            assert api.run(client.get(key(prefix))) is not None
 
 
-def test_failover_from_a_mute_endpoint(own_server: ServerProcess, mute_port: str, kind: str, prefix: bytes) -> None:
+def test_failover_from_a_mute_endpoint(own_server: ServerProcess, silent_port: str, api: Api, prefix: bytes) -> None:
     for _ in range(4):
-        with any_client(kind, f"{mute_port},{own_server.target}", timeout=6) as f:
-            f.do(f.client.put(key(prefix), "x"))
-            assert f.do(f.client.get(key(prefix))) is not None
+        with api.connect(f"{silent_port},{own_server.target}", timeout=6) as client:
+            api.run(client.put(key(prefix), "x"))
+            assert api.run(client.get(key(prefix))) is not None
 
 
 @pytest.mark.real_time("the calls must end at their own timeouts")
-def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
-    with any_client(kind, own_server.endpoint) as f:
-        f.do(f.client.put(key(prefix), "x"))
+def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    with api.connect(own_server.endpoint) as client:
+        api.run(client.put(key(prefix), "x"))
         began = time.monotonic()
         with frozen(own_server):
             with pytest.raises(CallTimeout):
-                f.do(f.client.get(key(prefix), timeout=1))
+                api.run(client.get(key(prefix), timeout=1))
             # The read found the connection unresponsive, so it is probed first and the write is never sent.
             with pytest.raises((CallTimeout, Unavailable)):
-                f.do(f.client.put(key(prefix), "y", timeout=1))
+                api.run(client.put(key(prefix), "y", timeout=1))
         check_elapsed(began, 6, "the calls")
-        assert f.do(f.client.get(key(prefix), timeout=20)).text == "x"
+        assert api.run(client.get(key(prefix), timeout=20)).text == "x"
 
 
-def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
-    with any_client(kind, own_server.endpoint) as f:
-        f.do(f.client.put(key(prefix), "x"))
+def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    with api.connect(own_server.endpoint) as client:
+        api.run(client.put(key(prefix), "x"))
         with frozen(own_server), pytest.raises(OutcomeUnknown) as caught:
-            f.do(f.client.put(key(prefix), "y", timeout=1))
+            api.run(client.put(key(prefix), "y", timeout=1))
         assert not caught.value.outcome_known
         assert caught.value.endpoint == own_server.target
         assert caught.value.__cause__ is not None
 
 
-def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, kind: str, server: ServerProcess) -> None:
+def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, api: Api, server: ServerProcess) -> None:
     """The two servers are not a cluster, so a lost history shows that the second one was contacted."""
-    with any_client(kind, f"{own_server.endpoint},{server.endpoint}") as f:
-        f.client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
-        f.do(f.client.get("a"))
+    with api.connect(f"{own_server.endpoint},{server.endpoint}") as client:
+        client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
+        api.run(client.get("a"))
         with frozen(own_server), pytest.raises(ClusterReset):
-            f.do(f.client.get("a", timeout=4))
+            api.run(client.get("a", timeout=4))
 
 
-def test_replaced_cluster_is_noticed_once(server_kind: str, kind: str) -> None:
-    with make_server(server_kind) as replaced, any_client(kind, replaced.start().endpoint, timeout=20) as f:
+def test_replaced_cluster_is_noticed_once(server_kind: str, api: Api) -> None:
+    with make_server(server_kind) as replaced, api.connect(replaced.start().endpoint, timeout=20) as client:
         for _ in range(3):
-            f.do(f.client.put("a", "x"))
+            api.run(client.put("a", "x"))
         replaced.kill()
         shutil.rmtree(replaced.data_dir)
         replaced.start()
         with pytest.raises(ClusterReset) as caught:
-            f.do(f.client.get("a"))
+            api.run(client.get("a"))
         assert caught.value.seen_revision == 4
-        assert f.do(f.client.get("a")) is None
+        assert api.run(client.get("a")) is None
 
 
-def test_what_is_built_on_the_new_history_stays(server_kind: str, kind: str) -> None:
+def test_leases_of_the_new_cluster_survive_a_replacement(server_kind: str, api: Api) -> None:
     """Regression: the watch stream reported the old cluster a second time, which dropped the new leases."""
-
-    async def opened() -> Any:
-        return await f.client.watch("a").__aenter__()
-
-    def watched() -> Any:
-        return f.client.watch("a").__enter__() if kind == "blocking" else f.do(opened())
-
-    with make_server(server_kind) as replaced, any_client(kind, replaced.start().endpoint, timeout=20) as f:
-        with closing(watched()._opened()):
+    with make_server(server_kind) as replaced, api.connect(replaced.start().endpoint, timeout=20) as client:
+        old_watch = api.enter(client.watch("a"))
+        with closing(old_watch._opened()):
             for _ in range(5):
-                f.do(f.client.put("a", "x"))
+                api.run(client.put("a", "x"))
         replaced.kill()
         shutil.rmtree(replaced.data_dir)
         replaced.start()
         with pytest.raises(ClusterReset):
-            f.do(f.client.get("a"))
-        session = f.do(f.client.session(30))
-        watch = watched()
+            api.run(client.get("a"))
+        session = api.run(client.session(30))
+        watch = api.enter(client.watch("a"))
         with closing(watch._opened()):
-            f.do(f.client.put("a", "y"))
-            assert f.do(watch.next()).events
+            api.run(client.put("a", "y"))
+            assert api.run(watch.next()).events
             assert session.state is LeaseState.HELD
 
 
 def test_close_ends_calls_in_flight(own_server: ServerProcess, prefix: bytes) -> None:
-    with any_client("blocking", own_server.endpoint, timeout=None) as f:
-        f.do(f.client.put(key(prefix), "x"))
+    with Client(own_server.endpoint, timeout=None) as client:
+        client.put(key(prefix), "x")
         sent: list[bool] = []
         ended: list[CoordError] = []
 
         def read() -> None:
             try:
                 sent.append(True)
-                f.client.get(key(prefix))
+                client.get(key(prefix))
             except CoordError as error:
                 ended.append(error)
 
         with frozen(own_server):
-            joined = background(read)
+            join = start_thread(read)
             while not sent:
                 pass
-            f.client.close()
-            joined()
+            client.close()
+            join()
         assert [type(error) for error in ended] == [ClosedError]
 
 
 def test_close_ends_waiting_for_a_dead_server(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
     monkeypatch.setattr(retry, "DELAY_LIMIT", 1000.0)
-    with any_client("blocking", dead_port, timeout=None) as f:
+    with Client(dead_port, timeout=None) as client:
         ended: list[CoordError] = []
 
         def read() -> None:
             try:
-                f.client.get("a")
+                client.get("a")
             except CoordError as error:
                 ended.append(error)
 
         thread = threading.Thread(target=read, daemon=True)
         thread.start()
-        while f.client._core.endpoints._rests[f.client._core.endpoints.all[0]].failures == 0:
+        while not has_failed_once(client):
             pass
-        f.client.close()
+        client.close()
         thread.join(20)
         assert [type(error) for error in ended] == [ClosedError]
 
@@ -294,7 +297,7 @@ async def closed_between_attempts(address: str) -> asyncio.Task[object]:
     """A call is waiting to retry a dead server when its client is closed."""
     client = AsyncClient(address, timeout=None)
     task: asyncio.Task[object] = asyncio.create_task(client.get("a"))
-    while client._core.endpoints._rests[client._core.endpoints.all[0]].failures == 0:  # noqa: ASYNC110 - no event tells
+    while not has_failed_once(client):  # noqa: ASYNC110 - there is no event for it
         await asyncio.sleep(0)
     await client.close()
     return task
@@ -324,16 +327,15 @@ def test_a_task_cancelled_right_after_the_close_is_cancelled(dead_port: str, mon
     asyncio.run(program())
 
 
-def test_after_close(own_server: ServerProcess, kind: str) -> None:
-    with any_client(kind, own_server.endpoint) as f:
-        f.do(f.client.get("a"))
-        f.do(f.client.close())
-        f.do(f.client.close())
+def test_after_close(own_server: ServerProcess, api: Api) -> None:
+    with api.connect(own_server.endpoint) as client:
+        api.run(client.get("a"))
+        api.run(client.close())
+        api.run(client.close())
         with pytest.raises(ClosedError):
-            f.do(f.client.get("a"))
-        assert "closed" in repr(f.client)
-        other: AnyClient = f
-        assert other.client.closed
+            api.run(client.get("a"))
+        assert "closed" in repr(client)
+        assert client.closed
 
 
 def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
@@ -351,7 +353,7 @@ def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
             return await asyncio.gather(*tasks, return_exceptions=True)
 
     ended = asyncio.run(program())
-    assert [type(each) for each in ended] == [asyncio.CancelledError, ClosedError, ClosedError]
+    assert [type(result) for result in ended] == [asyncio.CancelledError, ClosedError, ClosedError]
 
 
 def test_second_loop(own_server: ServerProcess) -> None:

@@ -10,21 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from coord._client.client import AsyncClient
+from coord import Client
 from coord._client.tls import Tls
 from coord._core.log_queue import log_queue
 from coord.errors import AuthenticationFailed, CallTimeout, CertificateError, Unavailable, UsageError
 from tests.conftest import make_server
-from tests.support.any_client import KINDS, AnyClient, any_client
 from tests.support.authority import Authority
+from tests.support.both_apis import (
+    Api,
+)
 from tests.support.servers import Port, ServerProcess
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]  # they start many servers
-
-
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
 
 
 @pytest.fixture(scope="session")
@@ -33,13 +30,13 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="session")
-def own(authority: Authority) -> Tls:
+def client_tls(authority: Authority) -> Tls:
     """A client's certificate and trusted CAs."""
     return authority.tls()
 
 
 @pytest.fixture(scope="session")
-def secure_server(server_kind: str, authority: Authority, own: Tls) -> Iterator[ServerProcess]:
+def secure_server(server_kind: str, authority: Authority, client_tls: Tls) -> Iterator[ServerProcess]:
     """Requires a client certificate."""
     with closing(Port()) as port:
         cert, key = authority.issue("server")
@@ -47,111 +44,109 @@ def secure_server(server_kind: str, authority: Authority, own: Tls) -> Iterator[
         url = f"https://127.0.0.1:{port.number}"
         with make_server(server_kind, flags=flags, client_url=url, probe=False) as server:
             server.start()
-            with any_client("blocking", url, tls=own, timeout=1) as f:
-                while not answers(f):
+            with Client(url, tls=client_tls, timeout=1) as client:
+                while not is_ready(client):
                     assert server.running, server.log_tail()
             yield server
 
 
-def answers(f: AnyClient) -> bool:
+def is_ready(client: Client) -> bool:
     try:
-        f.client.get("ready?")
+        client.get("ready?")
     except (Unavailable, CallTimeout):
         return False
     return True
 
 
-def test_both_sides_show_certificates(secure_server: ServerProcess, authority: Authority, own: Tls, kind: str) -> None:
-    with any_client(kind, secure_server.endpoint, tls=own) as f:
-        f.do(f.client.put("a", "1"))
+def test_both_sides_show_certificates(
+    secure_server: ServerProcess, authority: Authority, client_tls: Tls, api: Api
+) -> None:
+    with api.connect(secure_server.endpoint, tls=client_tls) as client:
+        api.run(client.put("a", "1"))
     cert = authority.home / "client.pem"
     key = authority.home / "client.key"
     from_text = Tls(ca=authority.ca.read_bytes(), cert=cert.read_bytes(), key=key.read_bytes())
-    with any_client(kind, secure_server.endpoint, tls=from_text) as f:
-        assert f.do(f.client.get("a")).text == "1"
+    with api.connect(secure_server.endpoint, tls=from_text) as client:
+        assert api.run(client.get("a")).text == "1"
 
 
 def test_the_previous_certificate_is_kept_during_a_renewal(
-    secure_server: ServerProcess, authority: Authority, kind: str, caplog: pytest.LogCaptureFixture
+    secure_server: ServerProcess, authority: Authority, api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Regression: a connection that was opened between the writes of the two files ended workers and views."""
-    tls = authority.tls(f"renewed-{kind}")
+    tls = authority.tls(f"renewed-{api.name}")
     new_cert, _ = authority.issue("successor")
-    with any_client(kind, secure_server.endpoint, tls=tls) as f:
-        f.do(f.client.get("a"))
-        new_cert.replace(authority.home / f"renewed-{kind}.pem")
-        f.do(f.client.session(timeout=20))  # the keeper opens its first connection
+    with api.connect(secure_server.endpoint, tls=tls) as client:
+        api.run(client.get("a"))
+        new_cert.replace(authority.home / f"renewed-{api.name}.pem")
+        api.run(client.session(timeout=20))  # the keeper opens its first connection
 
     log_queue.flush(20)
     assert "the previous ones stay in use" in caplog.text
 
 
-def test_name_in_the_certificate(secure_server: ServerProcess, own: Tls, kind: str) -> None:
+def test_name_in_the_certificate(secure_server: ServerProcess, client_tls: Tls, api: Api) -> None:
     for name, accepted in (("other.test", True), ("wrong.test", False)):
-        tls = replace(own, server_name=name)
-        with any_client(kind, secure_server.endpoint, tls=tls) as f:
+        tls = replace(client_tls, server_name=name)
+        with api.connect(secure_server.endpoint, tls=tls) as client:
             if accepted:
-                f.do(f.client.put("a", "1"))
+                api.run(client.put("a", "1"))
                 continue
             with pytest.raises(CertificateError, match="another name"):
-                f.do(f.client.put("a", "1", timeout=None))
+                api.run(client.put("a", "1", timeout=None))
 
 
-def test_unknown_authority(secure_server: ServerProcess, kind: str) -> None:
-    with any_client(kind, secure_server.endpoint) as f:
+def test_unknown_authority(secure_server: ServerProcess, api: Api) -> None:
+    with api.connect(secure_server.endpoint) as client:
         with pytest.raises(CertificateError, match="not trusted"):
-            f.do(f.client.put("a", "1", timeout=None))
+            api.run(client.put("a", "1", timeout=None))
         with pytest.raises(CertificateError, match="not trusted"):
-            f.do(f.client.session(10, timeout=None))
+            api.run(client.session(10, timeout=None))
         with pytest.raises(CertificateError, match="not trusted"):
-            f.do(opened(f.client)) if kind == "asyncio" else f.client.watch("a", timeout=None).__enter__()
+            api.enter(client.watch("a", timeout=None))
 
 
-async def opened(client: AsyncClient) -> object:
-    return await client.watch("a", timeout=None).__aenter__()
-
-
-def test_no_certificate(secure_server: ServerProcess, authority: Authority, kind: str) -> None:
+def test_no_certificate(secure_server: ServerProcess, authority: Authority, api: Api) -> None:
     with (
-        any_client(kind, secure_server.endpoint, tls=Tls(ca=authority.ca)) as f,
+        api.connect(secure_server.endpoint, tls=Tls(ca=authority.ca)) as client,
         pytest.raises((Unavailable, CallTimeout, AuthenticationFailed)),
     ):
-        f.do(f.client.put("a", "1", timeout=1))
+        api.run(client.put("a", "1", timeout=1))
 
 
-def test_plain_text_to_a_secure_server(secure_server: ServerProcess, kind: str) -> None:
+def test_plain_text_to_a_secure_server(secure_server: ServerProcess, api: Api) -> None:
     plain = secure_server.endpoint.replace("https://", "http://")
-    with any_client(kind, plain) as f, pytest.raises((Unavailable, CallTimeout)):
-        f.do(f.client.put("a", "1", timeout=1))
+    with api.connect(plain) as client, pytest.raises((Unavailable, CallTimeout)):
+        api.run(client.put("a", "1", timeout=1))
 
 
-def test_tls_needs_a_secure_endpoint_and_its_files(authority: Authority, kind: str, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="https"):
-        any_client(kind, "http://localhost:1", tls=Tls(ca=authority.ca)).__enter__()
+def test_tls_needs_a_secure_endpoint_and_its_files(authority: Authority, api: Api, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="https"), api.connect("http://localhost:1", tls=Tls(ca=authority.ca)):
+        pass
     with pytest.raises(UsageError, match="both cert and key"):
         Tls(cert=authority.ca)
     with (
-        any_client(kind, "https://localhost:1", tls=Tls(ca=tmp_path / "none")) as f,
+        api.connect("https://localhost:1", tls=Tls(ca=tmp_path / "none")) as client,
         pytest.raises(UsageError, match="none"),
     ):
-        f.do(f.client.get("a"))
+        api.run(client.get("a"))
 
 
-def test_proxy_for_the_web_is_not_asked(server: ServerProcess, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_proxy_variables_are_ignored(server: ServerProcess, api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
     for name in ("no_proxy", "no_grpc_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
-    with any_client(kind, server.endpoint.replace("127.0.0.1", "localhost"), timeout=3) as f:
-        f.do(f.client.get("a"))
+    with api.connect(server.endpoint.replace("127.0.0.1", "localhost"), timeout=3) as client:
+        api.run(client.get("a"))
 
 
-def test_unix_socket(kind: str) -> None:
+def test_unix_socket(api: Api) -> None:
     with tempfile.TemporaryDirectory(prefix="coord-sock-") as home:
         url = f"unix://{home}/s"
         with make_server("bundled", client_url=url, probe=False) as server:
             server.start()
-            with any_client(kind, url, timeout=60) as f:
-                f.do(f.client.put("a", "1"))
+            with api.connect(url, timeout=60) as client:
+                api.run(client.put("a", "1"))
                 server.restart()
-                assert f.do(f.client.get("a")).text == "1"
+                assert api.run(client.get("a")).text == "1"

@@ -10,15 +10,18 @@ import pytest
 import coord
 from coord.errors import JobFailed, JobLost, WaitTimeout
 from coord.types import Access
-from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.both_apis import (
+    Api,
+)
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, retry_until_response, until
 
 
-@pytest.fixture(params=KINDS)
-def f(request: pytest.FixtureRequest, server: ServerProcess, prefix: bytes) -> Iterator[AnyClient]:
-    with any_client(request.param, server.endpoint, namespace=prefix, timeout=PATIENCE) as made:
-        yield made
+@pytest.fixture
+def api_client(api: Api, server: ServerProcess, prefix: bytes) -> Iterator[Any]:
+    """A client of the API under test, in the namespace of the blocking `client`."""
+    with api.connect(server.endpoint, namespace=prefix, timeout=PATIENCE) as client:
+        yield client
 
 
 def retry_and_ack(mail: coord.Queue, _job_id: str) -> None:
@@ -75,9 +78,10 @@ ENDINGS: dict[str, tuple[Callable[[coord.Queue, str], object], tuple[str, str]]]
 }
 
 
-def outcome(f: AnyClient, job_id: str, timeout: float) -> tuple[str, str]:
+def outcome(api: Api, client: Any, job_id: str, timeout: float) -> tuple[str, str]:
+    """Wait for a job, and return how it ended and the reason."""
     try:
-        assert f.do(f.client.queue("mail").wait(job_id, timeout=timeout)) is True
+        assert api.run(client.queue("mail").wait(job_id, timeout=timeout)) is True
     except JobFailed as failure:
         error = failure
     else:
@@ -89,31 +93,31 @@ def outcome(f: AnyClient, job_id: str, timeout: float) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_an_early_and_a_late_waiter_agree(client: coord.Client, f: AnyClient, ending: str) -> None:
+def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_client: Any, ending: str) -> None:
     end, expected = ENDINGS[ending]
     mail = client.queue("mail")
     job_id = mail.put("x", unique_key="only")
     with pytest.raises(WaitTimeout):
-        retry_until_response(lambda: outcome(f, job_id, timeout=0))
+        retry_until_response(lambda: outcome(api, api_client, job_id, timeout=0))
 
     def end_once_awaited() -> None:
-        until(lambda: f.client._backend._hub._inboxes, "the job is watched")
+        until(lambda: api_client._backend._hub._inboxes, "the job is watched")
         end(mail, job_id)
 
-    ending_thread = in_thread(end_once_awaited)
-    early = outcome(f, job_id, timeout=PATIENCE)
-    ending_thread()
+    join_thread = in_thread(end_once_awaited)
+    early = outcome(api, api_client, job_id, timeout=PATIENCE)
+    join_thread()
 
     assert mail.put("x", unique_key="only") != job_id
-    assert early == outcome(f, job_id, timeout=0) == expected
+    assert early == outcome(api, api_client, job_id, timeout=0) == expected
 
 
-def test_a_result_outlives_its_job_and_its_client(client: coord.Client, f: AnyClient) -> None:
+def test_a_result_outlives_its_job_and_its_client(client: coord.Client, api: Api, api_client: Any) -> None:
     client.queue("mail").put("x")
-    job = f.do(f.client.queue("mail").take())
-    f.do(job.put("result", "42", ttl="1h"))
-    f.do(job.ack())
-    f.do(f.client.close())
+    job = api.run(api_client.queue("mail").take())
+    api.run(job.put("result", "42", ttl="1h"))
+    api.run(job.ack())
+    api.run(api_client.close())
 
     result = client.get("result")
     assert result is not None

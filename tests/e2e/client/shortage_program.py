@@ -1,4 +1,4 @@
-"""Runs every kind of background work through a shortage: ``python -m ... URL CLIENT SHORTAGE FOLDER``.
+"""Runs every kind of background work through a shortage: ``python -m ... URL API SHORTAGE FOLDER``.
 
 Each kind is a generator with a client of its own. It starts the work and yields. During the shortage it gives the work
 something to do, and yields. Afterwards it asserts that the work goes on. The shortage lasts until FOLDER/over exists.
@@ -19,7 +19,13 @@ from typing import Any
 
 import coord
 from coord._core.coroutines import run_blocking
-from tests.e2e.support.either import callback, connect, done, on_loop, sleep
+from tests.support.both_apis import (
+    as_callback,
+    connect,
+    on_loop,
+    resolve,
+    sleep,
+)
 from tests.support.shortages import SHORTAGES
 from tests.support.waiting import PATIENCE
 
@@ -34,26 +40,28 @@ async def until(condition: Callable[[], object]) -> None:
         await sleep(0.05)
 
 
-def recorder(calls: list[Any]) -> Callable[..., Any]:
+def recording_callback(calls: list[Any]) -> Callable[..., Any]:
     async def record(*args: object) -> None:
         calls.append(args)
 
-    return callback(record)
+    return as_callback(record)
 
 
 async def worker(client: Any, other: coord.Client) -> Steps:
     jobs = other.queue("jobs")
 
     async def handle(job: Any) -> None:
-        await done(job.to_thread(int))
+        await resolve(job.to_thread(int))
 
-    client.queue("jobs", ttl=TTL).consume(callback(handle), concurrency=4).start()
+    client.queue("jobs", ttl=TTL).consume(as_callback(handle), concurrency=4).start()
     jobs.put("before")
     await until(lambda: not jobs.qsize())  # a shortage during its startup would make a blocking worker fail
     yield
+
     for number in range(10):
         jobs.put(number)
     yield
+
     jobs.put("afterwards")
     await until(lambda: not jobs.qsize())
     assert not jobs.dead()
@@ -64,33 +72,38 @@ async def leader(client: Any, other: coord.Client) -> Steps:
 
     async def lead(guard: Any) -> None:
         terms.append(guard)
-        await done(guard.ended.wait())
+        await resolve(guard.ended.wait())
 
-    client.election("leader", ttl=TTL).leader_only(callback(lead)).start()
+    client.election("leader", ttl=TTL).leader_only(as_callback(lead)).start()
     await until(lambda: terms)
     yield
+
     other.delete("leader/", prefix=True)
     other.put("leader/rival")  # the next campaign needs the client's first watch
     yield
+
     other.delete("leader/rival")
     await until(lambda: len(terms) > 1 and terms[-1].remaining())
 
 
 async def periodic_job(client: Any, _other: coord.Client) -> Steps:
     runs: list[Any] = []
-    client.every(0.5, name="tick", ttl=TTL).start(recorder(runs))
+    client.every(0.5, name="tick", ttl=TTL).start(recording_callback(runs))
     yield
-    yield
+    yield  # the job triggers itself during the shortage
+
     runs.clear()
     await until(lambda: runs)
 
 
 async def partitioner(client: Any, other: coord.Client) -> Steps:
-    share = await done(client.partitioner("shards", 2, on_release=recorder([]), ttl=TTL).open())
+    share = await resolve(client.partitioner("shards", 2, on_release=recording_callback([]), ttl=TTL).open())
     rival = share._mirror._member_key + b"-rival"
     yield
+
     other.put(rival, "2")
     yield
+
     await until(lambda: len(share.owned) < 2)
     other.delete(rival)
     await until(lambda: len(share.owned) == 2)
@@ -98,10 +111,12 @@ async def partitioner(client: Any, other: coord.Client) -> Steps:
 
 async def configuration(client: Any, other: coord.Client) -> Steps:
     changes: list[Any] = []
-    config = await done(client.config("app/", cache_file="config.json", on_change=changes.append).open())
+    config = await resolve(client.config("app/", cache_file="config.json", on_change=changes.append).open())
     yield
+
     other.put("app/level", "during")
     yield
+
     other.put("app/level", "afterwards")
     await until(lambda: changes and changes[-1].new == config.current == {"level": "afterwards"})
     await until(lambda: "afterwards" in Path("config.json").read_text())
@@ -110,35 +125,41 @@ async def configuration(client: Any, other: coord.Client) -> Steps:
 async def health_check_and_view(client: Any, _other: coord.Client) -> Steps:
     healthy = True
     options = {"check": lambda: healthy, "check_every": 0.3, "check_failures": 1, "ttl": TTL}
-    await done(client.register("orders", "127.0.0.1:1", **options).open())
-    view = await done(client.discover("orders", cache_file="orders.json").open())
-    await done(view.pick(timeout=PATIENCE))
+    await resolve(client.register("orders", "127.0.0.1:1", **options).open())
+    view = await resolve(client.discover("orders", cache_file="orders.json").open())
+    await resolve(view.pick(timeout=PATIENCE))
     yield
+
     healthy = False
     yield
-    await until(lambda: [each.available for each in view.instances] == [False])
+
+    await until(lambda: [instance.available for instance in view.instances] == [False])
     healthy = True
-    await done(view.pick(timeout=PATIENCE))
+    await resolve(view.pick(timeout=PATIENCE))
 
 
 async def serving(client: Any, other: coord.Client) -> Steps:
     with socket.socket() as server:
         server.setblocking(False)
         server.bind(("127.0.0.1", 0))
-        await done(client.serving("web", check=lambda: True, check_every=1, ttl=TTL).open())
+        await resolve(client.serving("web", check=lambda: True, check_every=1, ttl=TTL).open())
         yield
+
         server.listen()
         yield
+
         await until(lambda: other.instances("web"))
 
 
 async def loss_callback(client: Any, other: coord.Client) -> Steps:
     calls: list[Any] = []
-    held = await done(client.lock("lost", ttl=TTL, on_lost=calls.append).acquire())
+    held = await resolve(client.lock("lost", ttl=TTL, on_lost=calls.append).acquire())
     yield
+
     other.delete(held.key)
     await until(lambda: held.lost)
     yield
+
     await until(lambda: calls == [held] and client.health.ok)
 
 
@@ -150,19 +171,21 @@ async def first_call(client: Any, _other: coord.Client) -> Steps:
 
     async def acquire() -> None:
         await until(begun.is_set)
-        guards.append(await done(lock.acquire()))
+        guards.append(await resolve(lock.acquire()))
 
     if on_loop():
         _task = asyncio.create_task(acquire())  # noqa: RUF006  # the generator keeps it
     else:
         threading.Thread(target=run_blocking, args=[acquire()], daemon=True).start()
     yield
+
     begun.set()
     yield
+
     await until(lambda: guards)
 
 
-KINDS = (
+BACKGROUND_WORK = (
     worker,
     leader,
     periodic_job,
@@ -178,9 +201,11 @@ KINDS = (
 async def main(url: str, shortage: str) -> None:
     other = coord.connect(url, timeout=PATIENCE)
     other.queue("warm").put("opens the connections that are needed during the shortage")
-    runs = [kind(connect(url), other) for kind in KINDS]
+
+    runs = [kind(connect(url), other) for kind in BACKGROUND_WORK]
     for run in runs:
         await anext(run)
+
     if on_loop():  # an executor with an idle thread would need no other
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor())
     with SHORTAGES[shortage]():
@@ -189,12 +214,16 @@ async def main(url: str, shortage: str) -> None:
         print("short", flush=True)
         await until(Path("over").exists)
         await sleep(1)
+
     for run in runs:
         await anext(run, None)
     print("working", flush=True)
 
 
 if __name__ == "__main__":
-    _, url, client_kind, shortage, folder = sys.argv
+    _, url, api, shortage, folder = sys.argv
     os.chdir(folder)
-    (asyncio.run if client_kind == "asyncio" else run_blocking)(main(url, shortage))
+    if api == "asyncio":
+        asyncio.run(main(url, shortage))
+    else:
+        run_blocking(main(url, shortage))

@@ -8,7 +8,9 @@ import pytest
 
 from coord._core.model import ClusterMember, ServerStatus
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
-from tests.support.any_client import KINDS, any_client
+from tests.support.both_apis import (
+    Api,
+)
 from tests.support.servers import ServerProcess, running_cluster
 from tests.support.waiting import until
 
@@ -25,39 +27,37 @@ def endpoints(cluster: list[ServerProcess]) -> str:
     return ",".join(member.endpoint for member in cluster)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], kind: str) -> None:
-    with any_client(kind, endpoints(cluster), timeout=10) as f:
-        members: tuple[ClusterMember, ...] = f.do(f.client.members())
+def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], api: Api) -> None:
+    with api.connect(endpoints(cluster), timeout=10) as client:
+        members: tuple[ClusterMember, ...] = api.run(client.members())
         assert len(members) == 3
-        status: ServerStatus = f.do(f.client.status())
+        status: ServerStatus = api.run(client.status())
         other = next(member for member in members if member.id != status.leader)
-        f.do(f.client.maintenance.move_leader(other.id))
+        api.run(client.maintenance.move_leader(other.id))
 
-        def believed() -> set[int]:
-            return {f.do(f.client.status(member.endpoint)).leader for member in cluster}
+        def reported_leaders() -> set[int]:
+            return {api.run(client.status(member.endpoint)).leader for member in cluster}
 
-        until(lambda: believed() == {other.id}, "all to hear of the new leader")  # the third may lag slightly
-        leader = f.do(f.client.leader())
+        until(lambda: reported_leaders() == {other.id}, "all to hear of the new leader")  # the third may lag slightly
+        leader = api.run(client.leader())
         assert f"http://{leader}" in other.client_urls
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProcess], kind: str) -> None:
+def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProcess], api: Api) -> None:
     """Only serializable reads need no majority."""
-    with any_client(kind, endpoints(cluster[:1]), timeout=20) as f:
-        f.do(f.client.put("minority", "x"))
+    with api.connect(endpoints(cluster[:1]), timeout=20) as client:
+        api.run(client.put("minority", "x"))
         for member in cluster[1:]:
             member.kill()
         try:
-            assert f.do(f.client.get("minority", serializable=True)).text == "x"
+            assert api.run(client.get("minority", serializable=True)).text == "x"
             with pytest.raises((CallTimeout, Unavailable)):
-                f.do(f.client.get("minority", timeout=2))
+                api.run(client.get("minority", timeout=2))
             with pytest.raises((OutcomeUnknown, CallTimeout, Unavailable)):
-                f.do(f.client.put("minority", "y", timeout=2))
+                api.run(client.put("minority", "y", timeout=2))
         finally:
             for member in cluster[1:]:
                 member.start(wait=False)
             for member in cluster:
                 member.wait_ready()
-        assert f.do(f.client.get("minority")).version in (1, 2, 3, 4)
+        assert api.run(client.get("minority")).version in (1, 2, 3, 4)

@@ -11,23 +11,27 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.e2e.support.stage import FACES
 from tests.e2e.support.waits import WAITS
+from tests.support.both_apis import (
+    APIS,
+)
 from tests.support.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 
-@pytest.mark.parametrize("api", FACES)
+@pytest.mark.parametrize("api", APIS)
 def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
     with make_server("bundled") as server:
         server.start()
         with ExitStack() as others:
+            # Other clients set up what each wait blocks on. An unreferenced guard would be released.
             kept = []
             for name, (prepare, _) in WAITS.items():
                 other = others.enter_context(coord.connect(server.endpoint, namespace=f"{api}/{name}/", timeout=20))
                 kept.append(prepare(other))
-            ended = subprocess.run(
+
+            result = subprocess.run(
                 [sys.executable, "-W", "ignore", "-m", "tests.e2e.support.waiting_child", api, server.endpoint],
                 cwd=ROOT,
                 capture_output=True,
@@ -35,8 +39,11 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
                 timeout=150,
                 check=False,
             )
-            reported = dict(line.split(" ", 1) for line in ended.stdout.splitlines())
-            assert reported == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), ended.stderr
+
+            # For each wait, the program prints the exit status, and any keys that were left.
+            outcomes = dict(line.split(" ", 1) for line in result.stdout.splitlines())
+            assert outcomes == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), result.stderr
+
         with coord.connect(server.endpoint, timeout=20) as client:
             # Only the shared leases of the hourly rate limit outlive their client.
             assert all(client.lease.time_to_live(lease).granted > 3600 for lease in client.lease.list())

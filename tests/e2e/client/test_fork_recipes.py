@@ -10,76 +10,91 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.e2e.support.stage import FACES
+from tests.support.both_apis import (
+    APIS,
+)
 from tests.support.servers import ROOT, ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[ServerProcess]:
+def shared_server() -> Iterator[ServerProcess]:
     with make_server("bundled") as server:
         yield server.start()
 
 
-@pytest.mark.parametrize("api", FACES)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_a_child_inherits_nothing_and_the_parent_keeps_everything(shared: ServerProcess, method: str, api: str) -> None:
-    words = ["-W", "ignore::DeprecationWarning", "-m", "tests.e2e.support.forking", method, api]
-    ended = subprocess.run(
-        [sys.executable, *words, shared.endpoint, f"{method}-{api}/"],
+def test_a_child_inherits_nothing_and_the_parent_keeps_everything(
+    shared_server: ServerProcess, method: str, api: str
+) -> None:
+    arguments = ["-W", "ignore::DeprecationWarning", "-m", "tests.e2e.support.forking", method, api]
+    result = subprocess.run(
+        [sys.executable, *arguments, shared_server.endpoint, f"{method}-{api}/"],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=90,
         check=False,
     )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    assert ended.stdout == "whole\n", ended.stdout + ended.stderr
-    with coord.connect(shared.endpoint) as client:
+
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.stdout == "intact\n", result.stdout + result.stderr
+
+    # No lease outlives the processes.
+    with coord.connect(shared_server.endpoint) as client:
         assert client.lease.list() == ()
 
 
 TWO_LOOPS = """
 import asyncio, sys, threading
 from tests.e2e.support.holds import HOLDS
-from tests.e2e.support.stage import play
+from tests.support.both_apis import resolve, run_with_client
 
 together = threading.Barrier(2)
 
-async def role(stage):
-    held = {name: await hold(stage) for name, hold in HOLDS.items()}
+async def hold_everything(client):
+    held = [await hold(client) for hold in HOLDS.values()]
     await asyncio.to_thread(together.wait)
-    for look, *_ in held.values():
-        await stage.do(look())
+
+    for recipe in held:
+        await resolve(recipe.check())
     await asyncio.to_thread(together.wait)
-    for _, leave, _ in held.values():
-        await stage.do(leave())
-    left = [item.name for item in (await stage.client.range("", prefix=True)).items if item.lease]
+
+    for recipe in held:
+        await resolve(recipe.release())
+    left = [item.name for item in (await client.range("", prefix=True)).items if item.lease]
     assert all(name.startswith("coord/processes/") for name in left), left
 
-threads = [threading.Thread(target=play, args=("asyncio", sys.argv[1], f"loop-{n}/", role)) for n in range(2)]
+def run_loop(namespace):
+    run_with_client("asyncio", hold_everything, sys.argv[1], namespace)
+
+threads = [threading.Thread(target=run_loop, args=[f"loop-{n}/"]) for n in range(2)]
 for thread in threads:
     thread.start()
 for thread in threads:
     thread.join()
-print([each.name for each in threading.enumerate() if each.name.startswith("coord")])
+print([thread.name for thread in threading.enumerate() if thread.name.startswith("coord")])
 """
 
 
-def test_two_event_loops_in_one_process_hold_everything(shared: ServerProcess) -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", TWO_LOOPS, shared.endpoint],
+def test_two_event_loops_in_one_process_hold_everything(shared_server: ServerProcess) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", TWO_LOOPS, shared_server.endpoint],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=90,
         check=False,
     )
-    assert ended.returncode == 0
-    assert ended.stdout == "[]\n"
-    assert ended.stderr == ""
-    with coord.connect(shared.endpoint) as client:
+
+    assert result.returncode == 0
+    assert result.stdout == "[]\n"  # none of coord's threads is left
+    assert result.stderr == ""
+
+    # No lease outlives the processes.
+    with coord.connect(shared_server.endpoint) as client:
         assert client.lease.list() == ()
 
 
@@ -109,6 +124,8 @@ def test_a_fork_that_runs_no_hooks_is_detected(close_below: str) -> None:
     with make_server("bundled") as server:
         command = [sys.executable, "-c", FORK_WITHOUT_HOOKS, server.start().endpoint, close_below]
         output = subprocess.check_output(command, text=True, timeout=90)
+
+    # The child has lost the inherited lock, has a lease of its own, and cannot acquire the lock. The parent keeps it.
     assert output == "LOST True False\nHELD True\n"
 
 
@@ -141,6 +158,7 @@ print(os.wait()[1])
 
 @pytest.mark.linux
 def test_a_child_can_retry_if_it_was_forked_during_the_first_retry_of_another_thread() -> None:
+    """The first retry imports tenacity, under a lock that the child must not inherit. The output is its status."""
     assert subprocess.check_output([sys.executable, "-c", FORK_DURING_IMPORT], text=True, timeout=90) == "0\n"
 
 
@@ -177,4 +195,6 @@ print(os.wait()[1])
 @pytest.mark.linux
 def test_a_child_can_log_if_it_was_forked_while_an_election_was_being_logged() -> None:
     output = subprocess.check_output([sys.executable, "-c", FORK_WHILE_LOGGING], text=True, timeout=90)
+
+    # The three elections have been logged, and the child's exit status is 0.
     assert sorted(output.split()) == ["0", "child", "first", "pending"]

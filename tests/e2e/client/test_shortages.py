@@ -12,7 +12,7 @@ import pytest
 import coord
 from coord.errors import Unavailable
 from tests.e2e.client import shortage_program
-from tests.support.any_client import KINDS
+from tests.support.both_apis import APIS
 from tests.support.shortages import SHORTAGES
 from tests.support.waiting import PATIENCE
 
@@ -21,18 +21,22 @@ pytestmark = [pytest.mark.process, pytest.mark.linux]
 
 @pytest.mark.parametrize("outage", [False, True], ids=["server up", "outage"])
 @pytest.mark.parametrize("shortage", SHORTAGES)
-@pytest.mark.parametrize("kind", KINDS)
-def test_all_background_work_continues(fresh_server, tmp_path, pytestconfig, kind, shortage, outage):
+@pytest.mark.parametrize("api", APIS)
+def test_all_background_work_continues(fresh_server, tmp_path, pytestconfig, api, shortage, outage):
     server = fresh_server()
-    command = [sys.executable, "-m", shortage_program.__name__, server.endpoint, kind, shortage, tmp_path]
+    command = [sys.executable, "-m", shortage_program.__name__, server.endpoint, api, shortage, tmp_path]
+
     with subprocess.Popen(command, cwd=pytestconfig.rootpath, stdout=subprocess.PIPE, text=True) as program:
         try:
             assert program.stdout is not None
-            assert program.stdout.readline() == "short\n"
+            assert program.stdout.readline() == "short\n"  # the shortage has begun
+
             if outage:
                 server.kill()
-                time.sleep(shortage_program.TTL)
+                time.sleep(shortage_program.TTL)  # long enough for the clients to lose their leases
                 server.start()
+
+            # End the shortage.
             (tmp_path / "over").touch()
             assert program.communicate(timeout=5 * PATIENCE)[0] == "working\n"
         finally:
@@ -63,9 +67,11 @@ with no_descriptors():
 def test_a_file_that_cannot_be_opened_is_a_transient_error(monkeypatch, tmp_path, pytestconfig, arguments, imports):
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setenv("COORD_LOCAL_DIR", str(tmp_path / "local"))
+
     command = [sys.executable, "-c", FIRST_CALL.format(arguments=arguments, imports=imports)]
     output = subprocess.check_output(command, cwd=pytestconfig.rootpath, text=True, timeout=PATIENCE)
-    assert output.startswith("True")
+
+    assert output.startswith("True")  # the error is retryable
     assert "too many open files" in output.lower()
 
 

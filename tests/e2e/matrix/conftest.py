@@ -6,21 +6,24 @@ from collections import defaultdict
 
 import pytest
 
-from tests.e2e.matrix.stories import STORIES
-from tests.e2e.matrix.story import FACES, SITUATIONS
+from tests.e2e.matrix.scenario import SITUATIONS
+from tests.e2e.matrix.scenarios import SCENARIOS
+from tests.support.both_apis import APIS
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "situation" not in metafunc.fixturenames:
         return
+
     chosen = str(metafunc.config.getoption("--recipes"))
-    recipes = chosen.replace(",", " ").split() or list(STORIES)
-    unknown = set(recipes) - STORIES.keys()
+    recipes = chosen.replace(",", " ").split() or list(SCENARIOS)
+    unknown = set(recipes) - SCENARIOS.keys()
     if unknown:
-        raise pytest.UsageError(f"--recipes: unknown {sorted(unknown)}, known are {', '.join(STORIES)}")
+        raise pytest.UsageError(f"--recipes: unknown {sorted(unknown)}, known are {', '.join(SCENARIOS)}")
+
     metafunc.parametrize("recipe", recipes)
-    metafunc.parametrize("api", FACES)
-    metafunc.parametrize("situation", SITUATIONS, ids=[each.replace(" ", "-") for each in SITUATIONS])
+    metafunc.parametrize("api", APIS)
+    metafunc.parametrize("situation", SITUATIONS, ids=[name.replace(" ", "-") for name in SITUATIONS])
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -33,6 +36,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
                 rows[reported["recipe"], reported["api"], reported["server"]][reported["situation"]] = word
     if not rows:
         return
+
     terminalreporter.section("matrix")
     terminalreporter.line("".join(f"{head:<18}" for head in ("recipe", "api", "server", *SITUATIONS)))
     for row in sorted(rows):

@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.matrix.stories import STORIES
-from tests.e2e.matrix.story import cast
+from tests.e2e.matrix.scenarios import SCENARIOS
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.timeout(300)
@@ -21,8 +20,9 @@ def test_matrix(
     prefix: bytes,
     record_property: Callable[[str, object], None],
 ) -> None:
+    # For the summary table.
     for what, value in (("recipe", recipe), ("api", api), ("server", server.kind), ("situation", situation)):
         record_property(what, value)
+
     name = f"{recipe}-{prefix.decode().rstrip('/')}"
-    with cast(recipe, api, situation, server, name) as players:
-        getattr(STORIES[recipe], situation.replace(" ", "_"))(players)
+    SCENARIOS[recipe](api, situation, server, name).run()

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,8 +22,7 @@ from coord.errors import Unavailable
 from tests.client.answering import Answering, Connection
 from tests.conftest import make_server
 from tests.e2e.server.proxies import CONFIGURED, NGINX_MAIN, proxied
-from tests.e2e.support.stage import FACES, Stage, play
-from tests.support.any_client import any_client
+from tests.support.both_apis import APIS, Api, as_async, iterate, next_item, resolve, run_with_client, sleep
 from tests.support.servers import ETCD, ROOT, ServerProcess, running_cluster
 from tests.support.waiting import PATIENCE
 
@@ -47,37 +47,42 @@ def documented_config(proxy: str, members: Sequence[ServerProcess]) -> str:
     return config
 
 
-async def use(stage: Stage, name: str, direct: coord.Client, ttl: int) -> None:
+async def use_leases_and_watches(client: Any, name: str, direct: coord.Client, ttl: int) -> None:
     """Hold a lock and a registration for longer than their TTL while watching a configuration."""
-    client = stage.client
-    held = await stage.do(client.lock(name, ttl=ttl).acquire())
-    await stage.enter(client.register(name, "10.0.0.1:80", ttl=ttl))
-    found = await stage.next(stage.iter(client.discover(name).changes()))
-    assert found.instance.address == "10.0.0.1:80"
-    changes = stage.iter(client.config(name).changes())
-    for step in range(ttl + 2):
-        direct.put(f"{name}/step", str(step))
-        while (await stage.next(changes)).new.get("step") != step:
-            pass
-        await stage.pause(1)
-    held.check()
-    assert [each.address for each in direct.instances(name)] == ["10.0.0.1:80"]
-    await stage.do(held.release())
+    held = await resolve(client.lock(name, ttl=ttl).acquire())
+    async with as_async(client.register(name, "10.0.0.1:80", ttl=ttl)):
+        found = await next_item(iterate(client.discover(name).changes()))
+        assert found.instance.address == "10.0.0.1:80"
+
+        # Once a second, a write that bypasses the proxy must arrive through it.
+        changes = iterate(client.config(name).changes())
+        for step in range(ttl + 2):
+            direct.put(f"{name}/step", str(step))
+            while (await next_item(changes)).new.get("step") != step:
+                pass
+            await sleep(1)
+
+        held.check()
+        assert [instance.address for instance in direct.instances(name)] == ["10.0.0.1:80"]
+        await resolve(held.release())
 
 
 @pytest.mark.parametrize(
     ("proxy", "kind"),
-    [("etcd", ETCD), ("grpc-proxy", ETCD), *((each, "bundled") for each in ("etcd", "gateway", *CONFIGURED))],
+    [("etcd", ETCD), ("grpc-proxy", ETCD), *((proxy, "bundled") for proxy in ("etcd", "gateway", *CONFIGURED))],
 )
 def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path: Path) -> None:
     ttl = 6 if proxy == "etcd" else 2  # etcd's proxy delays a renewal by up to a third of the TTL plus 0.5 s
+
     with make_server(kind) as server, proxied(proxy, server.start(), tmp_path) as url:
         with coord.connect(server.endpoint) as direct, ThreadPoolExecutor() as threads:
-            both = [
-                threads.submit(play, each, url, "", partial(use, name=each, direct=direct, ttl=ttl)) for each in FACES
-            ]
-        for each in both:
-            each.result()
+            runs = []
+            for api in APIS:
+                work = partial(use_leases_and_watches, name=api, direct=direct, ttl=ttl)
+                runs.append(threads.submit(run_with_client, api, work, url))
+
+        for run in runs:
+            run.result()
 
 
 @pytest.mark.slow
@@ -110,17 +115,17 @@ def test_etcds_proxy_resumes_a_watch_after_a_restart_of_the_server(tmp_path: Pat
         server.restart()
         with coord.connect(server.endpoint) as direct:
             revision = direct.put("key").revision
+
         assert watch.next(timeout=60).revision == revision
 
 
-@pytest.mark.parametrize("kind", FACES)
-def test_a_write_is_not_sent_while_a_proxy_has_no_server(kind: str) -> None:
+def test_a_write_is_not_sent_while_a_proxy_has_no_server(api: Api) -> None:
     """Otherwise the call would fail immediately with an unknown outcome."""
     proxy = Answering(Connection.bad_gateway)
     try:
-        with any_client(kind, proxy.address) as client:
-            for call in (partial(client.client.get, "key"), partial(client.client.put, "key", "value")):
+        with api.connect(proxy.address) as client:
+            for call in (partial(client.get, "key"), partial(client.put, "key", "value")):
                 with pytest.raises(Unavailable, match="502"):
-                    client.do(call(timeout=0.5))
+                    api.run(call(timeout=0.5))
     finally:
         proxy.close()

@@ -8,18 +8,28 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from tests.e2e.support.stage import Stage
+from tests.support.both_apis import (
+    as_async,
+    next_item,
+    resolve,
+)
 
 
-class Guard(NamedTuple):
-    """A held or watched recipe. A blocking child keeps watching over its own connections after a fork."""
+class Held(NamedTuple):
+    """A recipe that is held, or a view that is open.
 
-    look: Callable[[], Any]
-    leave: Callable[[], Any]
-    followed: bool = False
+    Attributes:
+        check: Raises if the recipe is not held. For a view, it returns the contents.
+        release: Releases the recipe, or closes the view.
+        is_view: Whether it only watches. After a fork, a blocking child keeps watching over its own connections.
+    """
+
+    check: Callable[[], Any]
+    release: Callable[[], Any]
+    is_view: bool = False
 
 
-Hold = Callable[[Stage], Awaitable[Guard]]
+Hold = Callable[[Any], Awaitable[Held]]
 
 HOLDS: dict[str, Hold] = {}
 
@@ -30,125 +40,131 @@ def holds(hold: Hold) -> Hold:
     return hold
 
 
-def _guard(guard: Any) -> Guard:
-    return Guard(guard.check, guard.release)
+def _from_guard(guard: Any) -> Held:
+    return Held(guard.check, guard.release)
+
+
+async def _open(view: Any) -> Any:
+    return await as_async(view).__aenter__()
 
 
 # --- locks
 
 
 @holds
-async def lock(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.lock("lock").acquire()))
+async def lock(client: Any) -> Held:
+    return _from_guard(await resolve(client.lock("lock").acquire()))
 
 
 @holds
-async def rlock(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.rlock("rlock", owner="me").acquire()))
+async def rlock(client: Any) -> Held:
+    return _from_guard(await resolve(client.rlock("rlock", owner="me").acquire()))
 
 
 @holds
-async def read_lock(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.rwlock("read").read().acquire()))
+async def read_lock(client: Any) -> Held:
+    return _from_guard(await resolve(client.rwlock("read").read().acquire()))
 
 
 @holds
-async def write_lock(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.rwlock("write").write().acquire()))
+async def write_lock(client: Any) -> Held:
+    return _from_guard(await resolve(client.rwlock("write").write().acquire()))
 
 
 @holds
-async def semaphore(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.semaphore("semaphore", 2).acquire()))
+async def semaphore(client: Any) -> Held:
+    return _from_guard(await resolve(client.semaphore("semaphore", 2).acquire()))
 
 
 @holds
-async def several_locks(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.locks("one", "two").acquire()))
+async def several_locks(client: Any) -> Held:
+    return _from_guard(await resolve(client.locks("one", "two").acquire()))
 
 
 @holds
-async def leadership(stage: Stage) -> Guard:
-    leader = await stage.do(stage.client.election("election").campaign("me"))
-    return Guard(leader.check, leader.resign)
+async def leadership(client: Any) -> Held:
+    leader = await resolve(client.election("election").campaign("me"))
+    return Held(leader.check, leader.resign)
 
 
 # --- jobs
 
 
 @holds
-async def job(stage: Stage) -> Guard:
-    queue = stage.client.queue("queue")
-    await stage.do(queue.put("x"))
-    taken = await stage.do(queue.take())
-    return Guard(taken.check, taken.ack)
+async def job(client: Any) -> Held:
+    queue = client.queue("queue")
+    await resolve(queue.put("x"))
+    taken = await resolve(queue.take())
+    return Held(taken.check, taken.ack)
 
 
 @holds
-async def once(stage: Stage) -> Guard:
-    return _guard(await stage.do(stage.client.once("once").begin()))
+async def once(client: Any) -> Held:
+    return _from_guard(await resolve(client.once("once").begin()))
 
 
-# --- what is in the store as long as one is there
-
-
-@holds
-async def registration(stage: Stage) -> Guard:
-    made = await stage.do(stage.client.register("service", "here:1").open())
-    return Guard(lambda: made.settle(timeout=None), made.close)
+# --- keys that last as long as their process
 
 
 @holds
-async def membership(stage: Stage) -> Guard:
-    made = await stage.do(stage.client.party("party").join().open())
-    return Guard(lambda: made.settle(timeout=None), made.close)
+async def registration(client: Any) -> Held:
+    registered = await resolve(client.register("service", "here:1").open())
+    return Held(lambda: registered.settle(timeout=None), registered.close)
 
 
 @holds
-async def progress(stage: Stage) -> Guard:
-    reporter = await stage.do(stage.client.progress("job").begin())
-    return Guard(lambda: reporter.report(1), reporter.finish)
+async def membership(client: Any) -> Held:
+    member = await resolve(client.party("party").join().open())
+    return Held(lambda: member.settle(timeout=None), member.close)
 
 
 @holds
-async def double_barrier(stage: Stage) -> Guard:
-    barrier = stage.client.double_barrier("double", 1)
-    await stage.do(barrier.enter())
-    return Guard(lambda: None, barrier.leave)
-
-
-# --- what is followed
+async def progress(client: Any) -> Held:
+    reporter = await resolve(client.progress("job").begin())
+    return Held(lambda: reporter.report(1), reporter.finish)
 
 
 @holds
-async def discovery(stage: Stage) -> Guard:
-    view = await stage.enter(stage.client.discover("service"))
-    return Guard(lambda: view.instances, view.close, followed=True)
+async def double_barrier(client: Any) -> Held:
+    barrier = client.double_barrier("double", 1)
+    await resolve(barrier.enter())
+    return Held(lambda: None, barrier.leave)
+
+
+# --- views
 
 
 @holds
-async def party(stage: Stage) -> Guard:
-    view = await stage.enter(stage.client.party("party"))
-    return Guard(lambda: view.members, view.close, followed=True)
+async def discovery(client: Any) -> Held:
+    view = await _open(client.discover("service"))
+    return Held(lambda: view.instances, view.close, is_view=True)
 
 
 @holds
-async def config(stage: Stage) -> Guard:
-    await stage.do(stage.client.put("config/a", "1"))
-    view = await stage.enter(stage.client.config("config/", report=False))  # reports come and go in the background
-    return Guard(lambda: view.current, view.close, followed=True)
+async def party(client: Any) -> Held:
+    view = await _open(client.party("party"))
+    return Held(lambda: view.members, view.close, is_view=True)
 
 
 @holds
-async def cache(stage: Stage) -> Guard:
-    view = await stage.enter(stage.client.cache("config/", prefix=True))
-    return Guard(lambda: view.snapshot, view.close, followed=True)
+async def config(client: Any) -> Held:
+    await resolve(client.put("config/a", "1"))
+    view = await _open(client.config("config/", report=False))  # reports come and go in the background
+    return Held(lambda: view.current, view.close, is_view=True)
 
 
 @holds
-async def partitioner(stage: Stage) -> Guard:
-    view = await stage.enter(stage.client.partitioner("shards", 4))
+async def cache(client: Any) -> Held:
+    view = await _open(client.cache("config/", prefix=True))
+    return Held(lambda: view.snapshot, view.close, is_view=True)
+
+
+@holds
+async def partitioner(client: Any) -> Held:
+    view = await _open(client.partitioner("shards", 4))
+
     changes = view.changes()
     while len(view.owned) < 4:
-        await stage.next(changes)
-    return Guard(lambda: [shard.check() for shard in view.owned.values()], view.close)
+        await next_item(changes)
+
+    return Held(lambda: [shard.check() for shard in view.owned.values()], view.close)

@@ -1,4 +1,4 @@
-"""Runs every wait of one API in its own process: ``python -m tests.e2e.support.waiting_child FACE ENDPOINT``.
+"""Runs every wait of one API in its own process: ``python -m tests.e2e.support.waiting_child API ENDPOINT``.
 
 Each process is interrupted once it is idle. One line is printed per process with its name, exit status and leftovers.
 """
@@ -10,13 +10,18 @@ import os
 import signal
 import sys
 import time
+from typing import Any
 
-from tests.e2e.support.stage import Stage, play
 from tests.e2e.support.waits import WAITS
+from tests.support.both_apis import (
+    resolve,
+    run_with_client,
+    sleep,
+)
 
-CALM = 0.6  # seconds without CPU use after which a process counts as waiting
-END = 15.0  # an idle machine handles an interrupt within a second or two
-CLEAN = 5.0  # an interrupted request may reach the server after its withdrawal, which is then retried
+IDLE_SECONDS = 0.6  # seconds without CPU use after which a process counts as waiting
+EXIT_SECONDS = 15.0  # an idle machine handles an interrupt within a second or two
+CLEANUP_SECONDS = 5.0  # an interrupted request may reach the server after its withdrawal, which is then retried
 
 
 class Child:
@@ -24,76 +29,84 @@ class Child:
 
     def __init__(self, api: str, endpoint: str, name: str) -> None:
         self.name = name
-        self.said, reported = os.pipe()
+        self._stdout, write_end = os.pipe()
+
         self.pid = os.fork()
         if self.pid == 0:
-            os.dup2(reported, 1)
+            os.dup2(write_end, 1)
             signal.signal(signal.SIGINT, signal.default_int_handler)
-            wait(api, endpoint, name)
+            wait_until_interrupted(api, endpoint, name)
             sys.exit("it did not wait")
-        os.close(reported)
-        self._used = -1
-        self._since = time.monotonic()
 
-    def calm(self) -> bool:
+        os.close(write_end)
+        self._cpu_ticks = -1
+        self._idle_since = time.monotonic()
+
+    def is_idle(self) -> bool:
         """Return whether the process has been idle for a while."""
         with open(f"/proc/{self.pid}/stat") as file:
             fields = file.read().rpartition(")")[2].split()
-        used = int(fields[11]) + int(fields[12])
-        now = time.monotonic()
-        if used != self._used:
-            self._used = used
-            self._since = now
-        return now - self._since > CALM
+        cpu_ticks = int(fields[11]) + int(fields[12])  # utime and stime
 
-    def end(self) -> str:
+        now = time.monotonic()
+        if cpu_ticks != self._cpu_ticks:
+            self._cpu_ticks = cpu_ticks
+            self._idle_since = now
+        return now - self._idle_since > IDLE_SECONDS
+
+    def outcome(self) -> str:
         """Return the exit status and leftovers once the process has exited."""
-        until = time.monotonic() + END
+        deadline = time.monotonic() + EXIT_SECONDS
         while True:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             if pid:
-                return f"{os.waitstatus_to_exitcode(status)} {os.read(self.said, 1 << 16).decode().strip()}"
-            if time.monotonic() > until:
+                output = os.read(self._stdout, 1 << 16).decode().strip()
+                return f"{os.waitstatus_to_exitcode(status)} {output}"
+
+            if time.monotonic() > deadline:
                 os.kill(self.pid, signal.SIGKILL)
                 os.waitpid(self.pid, 0)
                 return "hangs"
             time.sleep(0.02)
 
 
-def wait(api: str, endpoint: str, name: str) -> None:
+def wait_until_interrupted(api: str, endpoint: str, name: str) -> None:
     """Wait until interrupted, then report the keys left in the store while the client is still open."""
+    _, wait = WAITS[name]
 
-    async def role(stage: Stage) -> None:
-        known = set(await stage.do(stage.client.lease.list()))
+    async def wait_and_report(client: Any) -> None:
+        old_leases = set(await resolve(client.lease.list()))
         try:
-            await WAITS[name][1](stage)
+            await wait(client)
         except (KeyboardInterrupt, asyncio.CancelledError):
-            await stage.leave()
-            until = time.monotonic() + CLEAN
-            while (left := await keys(stage, known)) and time.monotonic() < until:
-                await stage.pause(0.05)
+            deadline = time.monotonic() + CLEANUP_SECONDS
+            while (left := await leased_keys(client, old_leases)) and time.monotonic() < deadline:
+                await sleep(0.05)
             print("interrupted", *left, flush=True)
             raise
 
-    play(api, endpoint, f"{api}/{name}/", role)
+    run_with_client(api, wait_and_report, endpoint, namespace=f"{api}/{name}/")
 
 
-async def keys(stage: Stage, known: set[int]) -> list[str]:
+async def leased_keys(client: Any, old_leases: set[int]) -> list[str]:
     """Return the keys of recipes on newly granted leases."""
-    found = await stage.do(stage.client.range("", prefix=True, keys_only=True, timeout=20))
-    leased = [item.name for item in found.items if item.lease and item.lease not in known]
+    found = await resolve(client.range("", prefix=True, keys_only=True, timeout=20))
+    leased = [item.name for item in found.items if item.lease and item.lease not in old_leases]
     return [name for name in leased if not name.startswith("coord/processes/")]
 
 
 def main(api: str, endpoint: str) -> None:
     children = [Child(api, endpoint, name) for name in WAITS]
-    until = time.monotonic() + 60
-    while sum(child.calm() for child in children) < len(children) and time.monotonic() < until:
+
+    # Poll every child each time, because `is_idle` compares with its previous call.
+    deadline = time.monotonic() + 60
+    while sum(child.is_idle() for child in children) < len(children) and time.monotonic() < deadline:
         time.sleep(0.05)
+
     for child in children:
         os.kill(child.pid, signal.SIGINT)
     for child in children:
-        print(child.name, child.end(), flush=True)
+        print(child.name, child.outcome(), flush=True)
 
 
 if __name__ == "__main__":
