@@ -47,12 +47,14 @@ class BarrierScenario(Scenario):
         for index, party in enumerate((first, second)):
             party.wait_for(f"met {index}")
             assert party.wait_for_exit() == 0, party.text
+
         self.wait_for_keys(1)
 
     def holder_killed(self) -> None:
         """If a waiting party is killed, the other is notified and resets the barrier."""
         first = self._start_waiter(meet_two_others)
         second = self._start_waiter(meet_two_others, 2)
+
         first.kill()
         self._check_notified(second)
 
@@ -60,6 +62,8 @@ class BarrierScenario(Scenario):
         other.wait_for("broken")
         assert other.wait_for_exit() == 0, other.text
         self.wait_for_keys(1)
+
+        # After the reset, the barrier works again.
         self._check_second_party_passes(self._start_waiter(meet_one_other))
 
     def server_restarted(self) -> None:
@@ -70,6 +74,8 @@ class BarrierScenario(Scenario):
     def cancelled(self) -> None:
         first = self._start_waiter(meet_two_others)
         second = self._start_waiter(meet_two_others, 2)
+
         second.signal(signal.SIGINT)
         assert second.wait_for_exit() != 0, second.text
+
         self._check_notified(first)

@@ -30,6 +30,7 @@ class CacheScenario(Scenario):
         revision = 0
         for number, value in enumerate(values):
             revision = self.client.put(f"{self.name}/{number}", value).revision
+
         reader.send_line(str(revision))
         reader.wait_for(f"sees {' '.join(values)}")
 
@@ -41,6 +42,7 @@ class CacheScenario(Scenario):
         """A cache has no holder, so one reader is killed and the other continues."""
         first = self._start_reader()
         second = self._start_reader()
+
         first.kill()
         self._write_and_check(second, "a", "b")
         self._stop(second)
@@ -48,6 +50,7 @@ class CacheScenario(Scenario):
     def server_restarted(self) -> None:
         reader = self._start_reader()
         self._write_and_check(reader, "a")
+
         self.restart_server()
         self._write_and_check(reader, "b", "c")
         self._stop(reader)
@@ -56,8 +59,10 @@ class CacheScenario(Scenario):
         """A reader is interrupted while waiting for a revision that never arrives."""
         first = self._start_reader()
         second = self._start_reader()
+
         first.send_line(str(10**12))
         first.signal(signal.SIGINT)
         assert first.wait_for_exit() != 0, first.text
+
         self._write_and_check(second, "a")
         self._stop(second)

@@ -42,6 +42,7 @@ class ConfigScenario(Scenario):
     def _start_two_writers_and_watcher(self) -> tuple[Subprocess, Subprocess, Subprocess]:
         watcher = self.start(watch)
         watcher.wait_for("shows None;")
+
         first = self.start(increment)
         second = self.start(increment)
         first.wait_for("counted 1")
@@ -55,6 +56,7 @@ class ConfigScenario(Scenario):
         with config as seen:
             total = seen.current["count"]
         assert least <= total <= most
+
         assert [entry.texts["twin"] for entry in config.history()] == [str(number + 1) for number in range(total)]
         watcher.wait_for(f"shows {total};")
 
@@ -66,17 +68,22 @@ class ConfigScenario(Scenario):
 
     def holder_killed(self) -> None:
         first, second, watcher = self._start_two_writers_and_watcher()
+
         first.send_line("go")
         first.wait_for("counted 3")
         first.kill()
+
+        # The killed writer has made at least three of its increments.
         self._finish(second)
         self._check_total(watcher, INCREMENTS + 3, 2 * INCREMENTS)
 
     def server_restarted(self) -> None:
         first, second, watcher = self._start_two_writers_and_watcher()
+
         first.send_line("go")
         self.restart_server()
         assert watcher.running
+
         second.send_line("go")
         for writer in (first, second):
             assert writer.wait_for_exit() == 0, writer.text
@@ -84,11 +91,15 @@ class ConfigScenario(Scenario):
 
     def cancelled(self) -> None:
         first, second, watcher = self._start_two_writers_and_watcher()
+
         first.send_line("go")
         first.wait_for("counted 2")
         first.signal(signal.SIGINT)
         first.wait_for_exit()
+
+        # The interrupted writer has made at least two of its increments.
         self._finish(second)
         self._check_total(watcher, INCREMENTS + 2, 2 * INCREMENTS)
+
         watcher.signal(signal.SIGINT)
         assert watcher.wait_for_exit() != 0

@@ -15,6 +15,7 @@ async def increment(client: Any, name: str) -> None:
     for _ in range(20):
         await resolve(counter.add())
     report("counted")
+
     command = await next_command()
     while command == "more":
         report(f"became {await resolve(counter.add())}")
@@ -56,7 +57,9 @@ class CounterScenario(Scenario):
 
     def cancelled(self) -> None:
         first, second = self._start_two()
+
         first.signal(signal.SIGINT)
         assert first.wait_for_exit() != 0, first.text
+
         self._check_increments_to(second, 41)
         self._stop(second)

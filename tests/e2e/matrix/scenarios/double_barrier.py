@@ -15,6 +15,7 @@ async def enter_and_leave(client: Any, name: str) -> None:
     report("comes")
     await resolve(barrier.enter())
     report("in")
+
     await next_command()
     await resolve(barrier.leave())
     report("out")
@@ -36,9 +37,11 @@ class DoubleBarrierScenario(Scenario):
         return second
 
     def _check_both_leave(self, first: Subprocess, second: Subprocess) -> None:
+        # The first party removes its key, but must wait for the second.
         first.send_line("go")
         self.wait_for_keys(1)
         assert first.printed_at("out") is None
+
         second.send_line("go")
         for party in (first, second):
             party.wait_for("out")
@@ -49,6 +52,7 @@ class DoubleBarrierScenario(Scenario):
         """If a party is killed inside the barrier, the other can leave."""
         first = self._start_first()
         self._start_second(first).kill()
+
         first.send_line("go")
         first.wait_for("out")
         assert first.wait_for_exit() == 0, first.text
@@ -65,5 +69,6 @@ class DoubleBarrierScenario(Scenario):
         interrupted.signal(signal.SIGINT)
         assert interrupted.wait_for_exit() != 0, interrupted.text
         self.wait_for_keys(0)
+
         first = self._start_first()
         self._check_both_leave(first, self._start_second(first))

@@ -41,6 +41,7 @@ class EveryScenario(Scenario):
     def _start_runner_and_standby(self) -> tuple[Subprocess, Subprocess]:
         runner = self.start(run_job)
         runner.wait_for("ran")
+
         standby = self.start(run_job)
         until(lambda: len(self._contenders()) == 2, "two contenders")
         return runner, standby
@@ -56,6 +57,7 @@ class EveryScenario(Scenario):
     def _stop_and_check_keys(self, *children: Subprocess) -> None:
         for child in children:
             self._stop(child)
+
         until(lambda: not self._contenders(), "no contenders")
         assert len(self._runs()) == 5
         assert len(self.keys()) == 5 + 1, "only the runs and the schedule remain"
@@ -63,25 +65,31 @@ class EveryScenario(Scenario):
     def holder_killed(self) -> None:
         """The other process takes over when the lease expires."""
         runner, standby = self._start_runner_and_standby()
+
         runner.kill()
         standby.wait_for("ran")
         self._wait_for_next_run()
+
         until(lambda: len(self._runs()) == 5, "five runs")
         self._stop_and_check_keys(standby)
 
     def server_restarted(self) -> None:
         runner, standby = self._start_runner_and_standby()
+
         self.restart_server()
         self._wait_for_next_run()
         assert standby.printed_at("ran") is None, "the job ran in two processes"
+
         until(lambda: len(self._runs()) == 5, "five runs")
         self._stop_and_check_keys(standby, runner)
 
     def cancelled(self) -> None:
         runner, standby = self._start_runner_and_standby()
+
         standby.signal(signal.SIGINT)
         assert standby.wait_for_exit() != 0, standby.text
         until(lambda: len(self._contenders()) == 1, "one contender")
+
         self._wait_for_next_run()
         until(lambda: len(self._runs()) == 5, "five runs")
         self._stop_and_check_keys(runner)

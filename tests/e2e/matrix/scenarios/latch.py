@@ -40,6 +40,7 @@ class LatchScenario(Scenario):
 
     def _check_last_count_releases(self, waiter: Subprocess) -> None:
         assert waiter.printed_at("passed") is None
+
         self._count_down(0).kill()
         waiter.wait_for("passed")
         assert waiter.wait_for_exit() == 0, waiter.text
@@ -54,6 +55,7 @@ class LatchScenario(Scenario):
     def server_restarted(self) -> None:
         waiter = self._start_waiter()
         counter = self._count_down(1)
+
         self.restart_server()
         counter.send_line("go")
         self._check_last_count_releases(waiter)
@@ -61,7 +63,9 @@ class LatchScenario(Scenario):
     def cancelled(self) -> None:
         first = self._start_waiter()
         second = self._start_waiter()
+
         first.signal(signal.SIGINT)
         assert first.wait_for_exit() != 0, first.text
+
         self._count_down(1).send_line("go")
         self._check_last_count_releases(second)

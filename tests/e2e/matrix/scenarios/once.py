@@ -32,6 +32,7 @@ class OnceScenario(Scenario):
     def _start_runner_and_waiter(self) -> tuple[Subprocess, Subprocess]:
         runner = self.start(run_once)
         runner.wait_for("acquired")
+
         waiter = self.start(run_once)
         self.wait_for_keys(3)  # the record and two queue entries
         assert waiter.printed_at("acquired") is None
@@ -50,22 +51,28 @@ class OnceScenario(Scenario):
     def holder_killed(self) -> None:
         """The waiting process reruns the job."""
         runner, waiter = self._start_runner_and_waiter()
+
         runner.kill()
         waiter.wait_for("acquired")
+
         self._finish_job(waiter, "two")
         self._check_sees_result(self.start(run_once), "two")
 
     def server_restarted(self) -> None:
         runner, waiter = self._start_runner_and_waiter()
+
         self.restart_server()
         assert waiter.printed_at("acquired") is None, "the job ran in two processes"
+
         self._finish_job(runner, "one")
         self._check_sees_result(waiter, "one")
 
     def cancelled(self) -> None:
         runner, waiter = self._start_runner_and_waiter()
+
         waiter.signal(signal.SIGINT)
         assert waiter.wait_for_exit() != 0, waiter.text
         self.wait_for_keys(2)
+
         self._finish_job(runner, "one")
         self._check_sees_result(self.start(run_once), "one")

@@ -49,8 +49,10 @@ class PartitionerScenario(Scenario):
         first = self._start_member()
         second = self._start_member()
         self._wait_for_shares(2, 2)
+
         first.kill()
         self._wait_for_shares(4)
+
         self._stop(second)
         self._check_no_keys_remain()
 
@@ -58,13 +60,16 @@ class PartitionerScenario(Scenario):
         """Existing members keep their shards, and a new member gets its share."""
         first = self._start_member()
         self._wait_for_shares(4)
+
         self.restart_server()
         first.send_line("what")
         first.wait_for("owns 4")
+
         second = self._start_member()
         self._wait_for_shares(2, 2)
         self._stop(second)
         self._wait_for_shares(4)
+
         self._stop(first)
         self._check_no_keys_remain()
 
@@ -73,8 +78,10 @@ class PartitionerScenario(Scenario):
         first = self._start_member()
         second = self._start_member()
         self._wait_for_shares(2, 2)
+
         first.signal(signal.SIGINT)
         assert first.wait_for_exit() != 0, first.text
         self._wait_for_shares(4)
+
         self._stop(second)
         self._check_no_keys_remain()

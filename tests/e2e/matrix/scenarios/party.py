@@ -34,6 +34,7 @@ class PartyScenario(Scenario):
     def _start_member_and_watcher(self) -> tuple[Subprocess, Subprocess]:
         watcher = self.start(watch)
         watcher.wait_for("watching")
+
         member = self.start(join)
         member.wait_for("joined")
         watcher.wait_for("joined a")
@@ -51,15 +52,19 @@ class PartyScenario(Scenario):
 
     def server_restarted(self) -> None:
         member, watcher = self._start_member_and_watcher()
+
         self.restart_server()
         assert watcher.printed_at("vanished") is None, "a server restart must not remove a member"
+
         self._check_leaves(member, watcher)
 
     def cancelled(self) -> None:
         member, watcher = self._start_member_and_watcher()
+
         member.signal(signal.SIGINT)
         assert member.wait_for_exit() != 0
         watcher.wait_for("left a")
+
         watcher.signal(signal.SIGINT)
         assert watcher.wait_for_exit() != 0
         self.wait_for_keys(0, f"coord/parties/{self.name}/")

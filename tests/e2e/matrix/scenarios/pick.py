@@ -23,6 +23,7 @@ async def pick(client: Any, name: str) -> None:
     """Pick an instance on request, with no timeout."""
     view = await as_async(client.discover(name)).__aenter__()  # closed with the client
     report("looks")
+
     number = 0
     while await next_command():
         number += 1
@@ -49,6 +50,7 @@ class PickScenario(Scenario):
         for number in range(earlier + 1, earlier + times + 1):
             caller.send_line("go")
             caller.wait_for(f"{number} goes to ")
+
         lines = [line for line in caller.stdout.text.splitlines() if "goes to here:" in line]
         return {int(line.partition("here:")[2].rstrip(";")) for line in lines[-times:]}
 
@@ -62,24 +64,30 @@ class PickScenario(Scenario):
 
     def server_restarted(self) -> None:
         first, second, caller = self._start_two_instances_and_caller()
+
         self.server.kill()
         assert self._picked_pids(caller) == {first.pid, second.pid}, "known instances must be picked during an outage"
         self.server.start()
+
         second.send_line("go")
         assert second.wait_for_exit() == 0, second.text
         self._wait_until_only_picked(first, caller)
 
     def cancelled(self) -> None:
+        # Both callers wait, because there is no instance yet.
         interrupted = self.start(pick)
         waiter = self.start(pick)
         for caller in (interrupted, waiter):
             caller.send_line("go")
             caller.wait_for("asks 1;")
+
         interrupted.signal(signal.SIGINT)
         assert interrupted.wait_for_exit() != 0
         assert waiter.printed_at("goes to") is None
+
         instance = self.start(serve)
         waiter.wait_for(f"1 goes to here:{instance.pid};")
+
         instance.signal(signal.SIGINT)
         assert instance.wait_for_exit() != 0
         self.wait_for_keys(0, f"coord/services/{self.name}/")

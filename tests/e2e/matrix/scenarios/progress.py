@@ -40,6 +40,7 @@ class ProgressScenario(Scenario):
     def _start_worker_and_watcher(self) -> tuple[Subprocess, Subprocess]:
         watcher = self.start(watch)
         watcher.wait_for("following")
+
         worker = self.start(work)
         worker.wait_for("begun")
         watcher.wait_for("50.0 running")
@@ -55,6 +56,8 @@ class ProgressScenario(Scenario):
         worker, watcher = self._start_worker_and_watcher()
         worker.kill()
         watcher.wait_for("50.0 vanished")
+
+        # Another process restarts the part and finishes it.
         new_watcher = self.start(watch)
         new_watcher.wait_for("following")
         new_worker = self.start(work)
@@ -63,12 +66,15 @@ class ProgressScenario(Scenario):
 
     def server_restarted(self) -> None:
         worker, watcher = self._start_worker_and_watcher()
+
         self.restart_server()
         assert watcher.printed_at("vanished") is None, "a server restart must not remove a member"
+
         self._check_finishes(worker, watcher)
 
     def cancelled(self) -> None:
         worker, watcher = self._start_worker_and_watcher()
+
         worker.signal(signal.SIGINT)
         assert worker.wait_for_exit() != 0
         watcher.wait_for("50.0 failed")

@@ -45,17 +45,21 @@ class QueueScenario(Scenario):
     def holder_killed(self) -> None:
         """A waiting consumer receives the job of a killed one."""
         first, second = self._start_holder_and_waiter()
+
         first.kill()
         second.wait_for("took first 2")
+
         self._acknowledge(second)
         self._check_queue_is_empty()
 
     def server_restarted(self) -> None:
         """A consumer keeps its job, and a waiting one receives the next."""
         first, second = self._start_holder_and_waiter()
+
         self.restart_server()
         self.client.queue(self.name).put("second")
         second.wait_for("took second 1")
+
         self._acknowledge(first)
         self._acknowledge(second)
         self._check_queue_is_empty()
@@ -63,12 +67,15 @@ class QueueScenario(Scenario):
     def cancelled(self) -> None:
         """An interrupted consumer leaves the wait queue immediately, and the next job goes to another."""
         first, second = self._start_holder_and_waiter()
+
         second.signal(signal.SIGINT)
         assert second.wait_for_exit() != 0, second.text
         self.wait_for_keys(0, self._prefix("line"))
+
         self.client.queue(self.name).put("second")
         third = self.start(consume)
         third.wait_for("took second 1")
+
         self._acknowledge(first)
         self._acknowledge(third)
         self._check_queue_is_empty()

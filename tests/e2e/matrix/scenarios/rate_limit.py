@@ -20,6 +20,7 @@ async def take_tokens(client: Any, name: str) -> None:
     """Acquire a token on request, waiting if necessary."""
     calls = limit(client, name)
     report("ready")
+
     command = await next_command()
     while command != "go":
         if command == "wait":
@@ -49,6 +50,7 @@ class RateLimitScenario(Scenario):
             self._check_try_acquire(child, "last", False)
             child.send_line("go")
             assert child.wait_for_exit() == 0, child.text
+
         until(lambda: not self.keys(f"coord/rate-limits/{self.name}/line/"), "no waiters")
 
     def holder_killed(self) -> None:
@@ -61,6 +63,7 @@ class RateLimitScenario(Scenario):
 
     def server_restarted(self) -> None:
         first, second = self._start_two_and_take_one()
+
         self.restart_server()
         self._check_try_acquire(second, "second", True)
         self._check_try_acquire(first, "third", True)
@@ -71,8 +74,10 @@ class RateLimitScenario(Scenario):
         first, second = self._start_two_and_take_one()
         self._check_try_acquire(second, "second", True)
         self._check_try_acquire(second, "third", True)
+
         first.send_line("wait")
         first.wait_for("waits")
         first.signal(signal.SIGINT)
         assert first.wait_for_exit() != 0, first.text
+
         self._check_used_up(second)

@@ -48,15 +48,19 @@ class RegistryScenario(Scenario):
 
     def server_restarted(self) -> None:
         instance, watcher = self._start_instance_and_watcher()
+
         self.restart_server()
         assert watcher.printed_at("left") is None, "a server restart must not deregister an instance"
+
         self._check_leaves(instance, watcher)
 
     def cancelled(self) -> None:
         instance, watcher = self._start_instance_and_watcher()
+
         instance.signal(signal.SIGINT)
         assert instance.wait_for_exit() != 0
         watcher.wait_for("left 10.0.0.1:80")
+
         watcher.signal(signal.SIGINT)
         assert watcher.wait_for_exit() != 0
         self.wait_for_keys(0, f"coord/services/{self.name}/")

@@ -61,6 +61,7 @@ class StmScenario(Scenario):
         hanging = self._start_hanging()
         other = self.start(increment)
         self._check_increments_to(other, 1)
+
         hanging.kill()
         self._check_increments_to(other, 2)
         self._stop(other)
@@ -68,6 +69,7 @@ class StmScenario(Scenario):
     def server_restarted(self) -> None:
         child = self.start(increment)
         self._check_increments_to(child, 1)
+
         self.restart_server()
         self._check_increments_to(child, 2)
         self._stop(child)
@@ -76,7 +78,9 @@ class StmScenario(Scenario):
         """A process is interrupted in the middle of a transaction."""
         hanging = self._start_hanging()
         other = self.start(increment)
+
         hanging.signal(signal.SIGINT)
         assert hanging.wait_for_exit() != 0, hanging.text
+
         self._check_increments_to(other, 1)
         self._stop(other)

@@ -33,6 +33,7 @@ class TopicScenario(Scenario):
     def _start_publisher_and_subscriber(self) -> tuple[Subprocess, Subprocess]:
         subscriber = self.start(subscribe)
         subscriber.wait_for("reading")
+
         publisher = self.start(publish)
         publisher.wait_for("published")
         subscriber.wait_for("read first")
@@ -51,14 +52,17 @@ class TopicScenario(Scenario):
 
     def server_restarted(self) -> None:
         publisher, subscriber = self._start_publisher_and_subscriber()
+
         self.restart_server()
         self._check_second_message(publisher, subscriber)
         assert subscriber.stdout.text.count("read first") == 1, "nothing is read twice"
 
     def cancelled(self) -> None:
         publisher, subscriber = self._start_publisher_and_subscriber()
+
         subscriber.signal(signal.SIGINT)
         assert subscriber.wait_for_exit() != 0
+
         late = self.start(subscribe)
         late.wait_for("read first")
         self._check_second_message(publisher, late)
