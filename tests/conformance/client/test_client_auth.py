@@ -81,12 +81,14 @@ def test_a_configuration_needs_no_access_to_reports(
         assert reader._backend.keeper.live(10) is None
         assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")
         root.delete("r/app/level")
+
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 def test_user_in_the_arguments_and_in_the_url(auth_server: ServerProcess, api: Api, prefix: bytes) -> None:
     with api.connect(auth_server.endpoint, **ROOT) as client:
         api.run(client.put(prefix + b"k", "v"))
+
     with api.connect(auth_server.endpoint.replace("http://", "http://root:secret@")) as client:
         assert api.run(client.get(prefix + b"k")).text == "v"
 
@@ -131,11 +133,13 @@ def test_changes_of_users_and_roles(auth_server: ServerProcess, api: Api) -> Non
         api.run(auth.add_role("more"))
         api.run(auth.grant("more", "m"))
         api.run(auth.grant_role("new", "more"))
+
         with api.connect(auth_server.endpoint, user="new", password="1") as other:
             api.run(other.put("m", "x"))
             api.run(auth.revoke("more", "m"))
             with pytest.raises(PermissionDenied):
                 api.run(other.put("m", "x"))
+
         api.run(auth.revoke_role("new", "more"))
         api.run(auth.change_password("new", "2"))
         with (
@@ -143,6 +147,7 @@ def test_changes_of_users_and_roles(auth_server: ServerProcess, api: Api) -> Non
             pytest.raises(AuthenticationFailed),
         ):
             api.run(other.get("m"))
+
         api.run(auth.delete_user("new"))
         api.run(auth.delete_role("more"))
         with pytest.raises(RequestRefused):
@@ -170,35 +175,44 @@ def test_everything_survives_the_end_of_a_token(
         root.auth.add_role(name)
         root.auth.grant(name, prefix, prefix=True)  # recipes need no keys outside their namespace
         root.auth.grant_role(name, name)
+
         with api.connect(auth_server.endpoint, timeout=20, user=name, password=file, namespace=prefix) as client:
             lock = api.run(client.lock("lock", ttl=12).acquire())
             registration = api.enter(client.register("shop", "a:1", ttl=12))
             watch = api.enter(client.watch("k"))
             for disturb in (partial(wait_until_tokens_expire, auth_server), restart, change_password):
                 disturb()
+
                 # Make no call on this client at first, because it would fetch a new token for the others.
                 root.get(prefix + b"k", timeout=20)  # a write would not be retried after the restart
                 root.put(prefix + b"k", "by root", timeout=20)
                 assert api.run(watch.next(timeout=20)).events[0].item.text == "by root"
                 wait_for_renewal(lock)
+
+                # Every kind of call works again.
                 revision = api.run(client.put("k", "x")).header.revision
                 assert api.run(client.get("k")).mod_revision == revision
                 assert [event.item.mod_revision for event in api.run(watch.next(timeout=20)).events] == [revision]
                 assert api.run(client.txn().then(put("t", "x")).commit()).succeeded
                 assert api.run(client.members())
                 assert api.run(client.auth.user_roles(name)) == (name,)
+
+                # The lock and the registration are still alive.
                 assert lock.state is LeaseState.HELD
                 api.run(lock.put("owned", "x"))
                 api.run(registration.update(metadata={"at": f"revision {revision}"}))
                 stored = api.run(client.range("", prefix=True)).items
                 assert any(f"revision {revision}" in item.text for item in stored), "the instance is not registered"
+
                 assert api.run(client.delete("t")).deleted == 1
                 assert api.run(client.status()).leader
                 another = api.run(client.lock("another", ttl=30 + revision % 1000).acquire())  # needs another lease
                 api.run(another.release())
+
             api.run(watch.close())
             api.run(registration.close())
             api.run(lock.release())
+
         root.auth.delete_role(name, timeout=20)
         root.auth.delete_user(name, timeout=20)
 
@@ -216,6 +230,7 @@ def wait_until_tokens_expire(server: ServerProcess) -> None:
         read = channel.unary_unary(methods.KV_RANGE.path)
         request = methods.AUTHENTICATE.request(name="root", password="secret").SerializeToString()
         answers = [authenticate(request) for _ in range(40)]
+
         for answer in answers:
             token = methods.AUTHENTICATE.response.FromString(answer).token
             threading.Event().wait(0.25)  # polling interval
@@ -231,6 +246,8 @@ def test_refused_token_is_fetched_once_for_all(
 ) -> None:
     with coord.Client(auth_server.endpoint, **ROOT) as client:
         client.put(prefix + b"k", "1")
+
+        # The server will refuse this token.
         client._core.login.metadata = (("token", "nonsense.1"),)
 
         def read_in_threads() -> None:
@@ -262,10 +279,12 @@ def test_authentication_is_enabled_and_disabled_while_a_client_runs(
     with api.connect(server.endpoint, **ROOT) as client:
         auth = client.auth
         api.run(client.put("a", "1"))
+
         api.run(auth.add_user("root", "secret"))
         api.run(auth.grant_role("root", "root"))
         api.run(auth.enable())
         api.run(client.put("a", "2"))
+
         api.run(auth.disable())
         api.run(client.put("a", "3"))
         assert api.run(client.get("a")).text == "3"

@@ -51,17 +51,21 @@ def try_defragment(api: Api, client: Any) -> bool:
 def test_put_get_delete(api: Api, client: Any) -> None:
     first = api.run(client.put("k", "1"))
     assert first.previous is None
+
     second = api.run(client.put(b"k", b"2", previous=True))
     assert second.revision > first.revision
     assert second.previous.text == "1"
+
     found = api.run(client.get("k"))
     assert found.key == b"k"
     assert found.text == "2"
     assert found.version == 2
     assert found.create_revision == first.revision
     assert found.mod_revision == second.revision
+
     assert api.run(client.get("k", revision=first.revision)).text == "1"
     assert api.run(client.get("k", serializable=True)).text == "2"
+
     deleted = api.run(client.delete("k", previous=True))
     assert deleted.deleted == 1
     assert [item.text for item in deleted.previous] == ["2"]
@@ -73,20 +77,25 @@ def test_range(api: Api, client: Any) -> None:
     for number in range(5):
         api.run(client.put(f"a/{number}", str(9 - number)))
     api.run(client.put("b", "x"))
+
     everything = api.run(client.range("", prefix=True))
     assert [item.name for item in everything.items] == ["a/0", "a/1", "a/2", "a/3", "a/4", "b"]
     assert api.run(client.range("a/3", from_key=True)).count == 3
     assert api.run(client.range("a/1", range_end="a/3")).count == 2
+
     last_two = api.run(client.range("a/", prefix=True, limit=2, order=Order.DESCEND, target=Target.KEY))
     assert [item.name for item in last_two.items] == ["a/4", "a/3"]
     assert last_two.more
     assert last_two.count == 5
+
     by_value = api.run(client.range("a/", prefix=True, order=Order.ASCEND, target=Target.VALUE))
     assert by_value.first.name == "a/4"
+
     assert api.run(client.range("a/", prefix=True, keys_only=True)).first.value == b""
     counted = api.run(client.range("a/", prefix=True, count_only=True))
     assert counted.count == 5
     assert counted.items == ()
+
     assert api.run(client.read(ops.Get(b"a/", b"a0", min_mod_revision=last_two.items[0].mod_revision))).items
     assert api.run(client.delete("a/", prefix=True)).deleted == 5
 
@@ -97,9 +106,11 @@ def test_a_client_is_confined_to_its_namespace(api: Api, client: Any, endpoint: 
         api.run(outside.put(prefix[:-1] + b"0", "neighbour"))
         api.run(client.put("k", "mine"))
         assert api.run(outside.get(prefix + b"k")).text == "mine"
+
         assert [item.key for item in api.run(client.range("", prefix=True)).items] == [b"k"]
         assert [item.key for item in api.run(client.range("\x00", from_key=True)).items] == [b"k"]
         assert api.run(client.delete("", from_key=True)).deleted == 1
+
         assert api.run(outside.get(prefix[:-1] + b"0")).text == "neighbour"
         api.run(outside.delete(prefix[:-1] + b"0"))
 
@@ -108,9 +119,11 @@ def test_scan(api: Api, client: Any) -> None:
     for number in range(25):
         api.run(client.put(f"s/{number:02}", "x"))
     api.run(client.put("t", "x"))
+
     for page in (1, 7, 25, 26, 1000):
         found = [item.name for item in api.run(client.scan("s/", page=page))]
         assert found == [f"s/{number:02}" for number in range(25)]
+
     assert list(api.run(client.scan("none/"))) == []
 
 
@@ -118,11 +131,14 @@ def test_scan_shows_one_revision(endpoint: str, prefix: bytes) -> None:
     with Client(endpoint, namespace=prefix) as client:
         for number in range(10):
             client.put(f"s/{number}", "old")
+
+        # Overwrite and add keys while the scan reads its pages.
         seen: list[tuple[str, str]] = []
         for item in client.scan("s/", page=3):
             client.put(f"s/{9 - len(seen)}", "new")
             client.put(f"s/{len(seen)}b", "new")
             seen.append((item.name, item.text))
+
         assert seen == [(f"s/{number}", "old") for number in range(10)]
 
 
@@ -130,14 +146,20 @@ def test_txn(api: Api, client: Any) -> None:
     created = api.run(client.txn().when(missing("k")).put("k", "1").get("k").commit())
     assert created
     assert created.range(1).first.text == "1"
+
+    # Now the key exists, so the other branch runs.
     failed = api.run(client.txn().when(missing("k")).put("k", "2").otherwise(ops.get("k")).commit())
     assert not failed
     assert failed.range(0).first.text == "1"
+
+    # Several comparisons guard a move.
     revision = created.header.revision
     guarded = client.txn().when(value("k") == "1", mod_revision("k") == revision, version("k") < 2)
     moved = api.run(guarded.delete("k", previous=True).put("l", "3").commit())
     assert [item.text for item in moved.results[0].previous] == ["1"]
     assert moved.results[1].previous is None
+
+    # A transaction may contain another.
     inner = ops.Txn((missing("x"),), (ops.put("x", "y"), ops.get("x")), ())
     nested = api.run(client.txn().then(inner, ops.get("x")).commit())
     assert nested.results[0].results[1].first.key == b"x"
@@ -156,19 +178,26 @@ def test_lease(api: Api, client: Any) -> None:
     assert lease.ttl == 600
     api.run(client.put("k", "x", lease=lease.id))
     assert api.run(client.get("k")).lease == lease.id
+
     info = api.run(client.lease.time_to_live(lease.id, keys=True))
     assert info.exists
     assert info.granted == 600
     assert info.keys == (b"k",)
+
     assert api.run(client.lease.keep_alive_once(lease.id)).ttl == 600
     assert lease.id in api.run(client.lease.list())
+
+    # The ID is in use.
     with pytest.raises(RequestRefused):
         api.run(client.lease.grant(600, id=lease.id))
+
     api.run(client.put("k", "y", keep_lease=True))
     assert api.run(client.get("k")).lease == lease.id
+
     api.run(client.lease.revoke(lease.id))
     assert api.run(client.get("k")) is None
     assert not api.run(client.lease.time_to_live(lease.id)).exists
+
     for refused in (client.lease.revoke, client.lease.keep_alive_once):
         with pytest.raises(LeaseNotFound):
             api.run(refused(lease.id))
@@ -189,9 +218,11 @@ def test_large_values(api: Api, client: Any) -> None:
     for number in range(6):
         api.run(client.put(f"l/{number}", b"x" * 1_000_000))
     assert len(api.run(client.range("l/", prefix=True)).items) == 6
+
     for size in (1_800_000, 3_000_000):
         with pytest.raises(RequestTooLarge):
             api.run(client.put("large", b"x" * size))
+
     api.run(client.delete("l/", prefix=True))
 
 
@@ -200,6 +231,7 @@ def test_future_revision(api: Api, client: Any) -> None:
         api.run(client.get("k", revision=2**40))
     assert caught.value.code == 11
     assert caught.value.attempts == 1
+
     with pytest.raises(RequestRefused):
         api.run(client.compact(2**40))
 
@@ -209,11 +241,13 @@ def test_refusals(api: Api, client: Any) -> None:
         api.run(client.txn().put("k").put("k").commit())
     with pytest.raises(RequestRefused, match="key not found"):
         api.run(client.put("none", keep_lease=True))
+
     for wrong in ({"limit": -1}, {"prefix": True, "from_key": True}):
         with pytest.raises(UsageError):
             api.run(client.range("k", **wrong))
     with pytest.raises(UsageError):
         api.run(client.put("", "x"))
+
     for wrong_time in (-1, "5", float("nan")):
         with pytest.raises(UsageError):
             api.run(client.get("k", timeout=wrong_time))
@@ -225,6 +259,7 @@ def test_status_and_members(api: Api, client: Any, server: ServerProcess) -> Non
     assert status.version.startswith("3.")
     assert status.leader == status.header.member_id != 0
     assert api.run(client.status(server.endpoint)).raft_term == status.raft_term
+
     (member,) = api.run(client.members())
     assert member.id == status.leader
     assert member.client_urls == (server.endpoint,)
@@ -237,10 +272,12 @@ def test_compaction(fresh_server: Callable[..., ServerProcess], api: Api) -> Non
         first = api.run(client.put("k", "1")).revision
         second = api.run(client.put("k", "2")).revision
         api.run(client.compact(second, physical=True))
+
         with pytest.raises(Compacted):
             api.run(client.get("k", revision=first))
         with pytest.raises(Compacted):
             api.run(client.compact(second))
+
         assert api.run(client.get("k", revision=second)).text == "2"
 
 
@@ -251,6 +288,7 @@ def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
             first = api.run(client.maintenance.hash_kv())
         except Unsupported:
             pytest.skip("this server has no hashes")
+
         api.run(client.put("k", "2"))
         assert api.run(client.maintenance.hash_kv(revision=revision)).hash == first.hash
         assert api.run(client.maintenance.hash_kv()).hash != first.hash
@@ -259,6 +297,7 @@ def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
 def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
     server = fresh_server("--quota-backend-bytes=200000", "--auto-compaction-retention=0")  # the alarm stays
     with api.connect(server.endpoint) as client:
+        # Write until the quota is exceeded.
         refused = None
         for number in range(2000):
             try:
@@ -268,11 +307,15 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
                 break
         assert refused is not None
         assert refused.outcome_known
+
         with pytest.raises(SpaceExceeded):
             api.run(client.session(7, timeout=None))  # a prerequisite for locks and registrations
         assert api.run(client.get("k0")) is not None
+
         (alarm,) = api.run(client.maintenance.alarms())
         assert alarm.kind == "NOSPACE"
+
+        # Writes work again after space has been freed and the alarm disarmed.
         api.run(client.delete("k", prefix=True))
         revision = api.run(client.range("k", prefix=True)).header.revision
         api.run(client.compact(revision, physical=True))
@@ -298,6 +341,7 @@ def test_repr(api: Api, client: Any, server: ServerProcess, prefix: bytes) -> No
 def test_unclosed_clients_are_reported(endpoint: str) -> None:
     with pytest.warns(ResourceWarning, match="was not closed"):
         Client(endpoint)
+
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         client = Client(endpoint)

@@ -93,10 +93,12 @@ def key(prefix: bytes) -> bytes:
 def test_read_rides_through_a_restart(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
     with api.connect(own_server.endpoint, timeout=30) as client:
         api.run(client.put(key(prefix), "kept"))
+
         own_server.kill()
         join = start_thread(own_server.start)
         found = api.run(client.get(key(prefix)))
         join()
+
         assert found is not None
         assert found.text == "kept"
 
@@ -108,6 +110,7 @@ def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, api:
         unknown = 0
         restarting = threading.Thread(target=own_server.restart)
         restarting.start()
+
         while restarting.is_alive() or not acknowledged:
             try:
                 api.run(client.put(key(prefix), "x"))
@@ -115,6 +118,7 @@ def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, api:
             except OutcomeUnknown:
                 unknown += 1
         restarting.join()
+
         assert acknowledged <= api.run(client.get(key(prefix))).version <= acknowledged + unknown
         assert unknown <= 1
 
@@ -126,6 +130,7 @@ def test_an_unreachable_server_is_retried_until_the_timeout(dead_port: str, api:
         with pytest.raises(Unavailable) as caught:
             api.run(client.put("a", "b", timeout=1))
         check_elapsed(began, 3, "the call")
+
         assert caught.value.attempts > 1
         assert caught.value.endpoint == dead_port
         assert caught.value.outcome_known
@@ -143,6 +148,7 @@ def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess
         with frozen(own_server):
             assert attempt() == "attempted"
             until(lambda: attempt() == "skipped", "calls are no longer attempted")
+
         until(lambda: client._reset_detector.monitor.outage is None, "the end of the outage is detected without a call")
         until(lambda: attempt() == "answered", "calls work again")
 
@@ -157,6 +163,7 @@ def test_a_deleted_key_is_noticed_after_a_reconnect(own_server: ServerProcess, a
     with api.connect(own_server.endpoint, timeout=20) as client:
         held = api.run(client.lock(key(prefix), ttl=3600).acquire())
         api.run(client.delete(held.key))
+
         until(is_lost_after_an_outage, "the guard is lost")
         assert held.cause == "revoked"
 
@@ -187,6 +194,7 @@ def test_failover_from_a_mute_endpoint(own_server: ServerProcess, silent_port: s
 def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
     with api.connect(own_server.endpoint) as client:
         api.run(client.put(key(prefix), "x"))
+
         began = time.monotonic()
         with frozen(own_server):
             with pytest.raises(CallTimeout):
@@ -194,6 +202,7 @@ def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, 
             # The read found the connection unresponsive, so it is probed first and the write is never sent.
             with pytest.raises((CallTimeout, Unavailable)):
                 api.run(client.put(key(prefix), "y", timeout=1))
+
         check_elapsed(began, 6, "the calls")
         assert api.run(client.get(key(prefix), timeout=20)).text == "x"
 
@@ -201,8 +210,10 @@ def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, 
 def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
     with api.connect(own_server.endpoint) as client:
         api.run(client.put(key(prefix), "x"))
+
         with frozen(own_server), pytest.raises(OutcomeUnknown) as caught:
             api.run(client.put(key(prefix), "y", timeout=1))
+
         assert not caught.value.outcome_known
         assert caught.value.endpoint == own_server.target
         assert caught.value.__cause__ is not None
@@ -213,6 +224,7 @@ def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, api:
     with api.connect(f"{own_server.endpoint},{server.endpoint}") as client:
         client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
         api.run(client.get("a"))
+
         with frozen(own_server), pytest.raises(ClusterReset):
             api.run(client.get("a", timeout=4))
 
@@ -221,9 +233,12 @@ def test_replaced_cluster_is_noticed_once(server_kind: str, api: Api) -> None:
     with make_server(server_kind) as replaced, api.connect(replaced.start().endpoint, timeout=20) as client:
         for _ in range(3):
             api.run(client.put("a", "x"))
+
+        # A new, empty cluster appears at the same address.
         replaced.kill()
         shutil.rmtree(replaced.data_dir)
         replaced.start()
+
         with pytest.raises(ClusterReset) as caught:
             api.run(client.get("a"))
         assert caught.value.seen_revision == 4
@@ -237,11 +252,14 @@ def test_leases_of_the_new_cluster_survive_a_replacement(server_kind: str, api: 
         with closing(old_watch._opened()):
             for _ in range(5):
                 api.run(client.put("a", "x"))
+
         replaced.kill()
         shutil.rmtree(replaced.data_dir)
         replaced.start()
+
         with pytest.raises(ClusterReset):
             api.run(client.get("a"))
+
         session = api.run(client.session(30))
         watch = api.enter(client.watch("a"))
         with closing(watch._opened()):
@@ -269,6 +287,7 @@ def test_close_ends_calls_in_flight(own_server: ServerProcess, prefix: bytes) ->
                 pass
             client.close()
             join()
+
         assert [type(error) for error in ended] == [ClosedError]
 
 
@@ -288,6 +307,7 @@ def test_close_ends_waiting_for_a_dead_server(dead_port: str, monkeypatch: pytes
         thread.start()
         while not has_failed_once(client):
             pass
+
         client.close()
         thread.join(20)
         assert [type(error) for error in ended] == [ClosedError]
@@ -332,6 +352,7 @@ def test_after_close(own_server: ServerProcess, api: Api) -> None:
         api.run(client.get("a"))
         api.run(client.close())
         api.run(client.close())
+
         with pytest.raises(ClosedError):
             api.run(client.get("a"))
         assert "closed" in repr(client)
@@ -344,10 +365,12 @@ def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
     async def program() -> list[BaseException | KeyValue | None]:
         client = AsyncClient(own_server.endpoint, timeout=None)
         await client.get("a")
+
         with frozen(own_server):
             tasks = [asyncio.create_task(client.get("a")) for _ in range(3)]
             for _ in range(10):
                 await asyncio.sleep(0)  # until all of them are waiting for a response
+
             tasks[0].cancel()
             await client.close()
             return await asyncio.gather(*tasks, return_exceptions=True)

@@ -63,6 +63,8 @@ def test_both_sides_show_certificates(
 ) -> None:
     with api.connect(secure_server.endpoint, tls=client_tls) as client:
         api.run(client.put("a", "1"))
+
+    # The same works with the contents of the files in place of their paths.
     cert = authority.home / "client.pem"
     key = authority.home / "client.key"
     from_text = Tls(ca=authority.ca.read_bytes(), cert=cert.read_bytes(), key=key.read_bytes())
@@ -78,6 +80,8 @@ def test_the_previous_certificate_is_kept_during_a_renewal(
     new_cert, _ = authority.issue("successor")
     with api.connect(secure_server.endpoint, tls=tls) as client:
         api.run(client.get("a"))
+
+        # The certificate has been replaced, but its key not yet.
         new_cert.replace(authority.home / f"renewed-{api.name}.pem")
         api.run(client.session(timeout=20))  # the keeper opens its first connection
 
@@ -123,8 +127,10 @@ def test_plain_text_to_a_secure_server(secure_server: ServerProcess, api: Api) -
 def test_tls_needs_a_secure_endpoint_and_its_files(authority: Authority, api: Api, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="https"), api.connect("http://localhost:1", tls=Tls(ca=authority.ca)):
         pass
+
     with pytest.raises(UsageError, match="both cert and key"):
         Tls(cert=authority.ca)
+
     with (
         api.connect("https://localhost:1", tls=Tls(ca=tmp_path / "none")) as client,
         pytest.raises(UsageError, match="none"),
@@ -137,6 +143,7 @@ def test_http_proxy_variables_are_ignored(server: ServerProcess, api: Api, monke
         monkeypatch.setenv(name, "http://127.0.0.1:1")
     for name in ("no_proxy", "no_grpc_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
+
     with api.connect(server.endpoint.replace("127.0.0.1", "localhost"), timeout=3) as client:
         api.run(client.get("a"))
 
@@ -148,5 +155,6 @@ def test_unix_socket(api: Api) -> None:
             server.start()
             with api.connect(url, timeout=60) as client:
                 api.run(client.put("a", "1"))
+
                 server.restart()
                 assert api.run(client.get("a")).text == "1"

@@ -97,6 +97,7 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_cl
     end, expected = ENDINGS[ending]
     mail = client.queue("mail")
     job_id = mail.put("x", unique_key="only")
+
     with pytest.raises(WaitTimeout):
         retry_until_response(lambda: outcome(api, api_client, job_id, timeout=0))
 
@@ -108,6 +109,7 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_cl
     early = outcome(api, api_client, job_id, timeout=PATIENCE)
     join_thread()
 
+    # The job has ended, so its unique key is free again. A waiter that comes only now gets the same outcome.
     assert mail.put("x", unique_key="only") != job_id
     assert early == outcome(api, api_client, job_id, timeout=0) == expected
 

@@ -31,6 +31,7 @@ def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], api: Ap
     with api.connect(endpoints(cluster), timeout=10) as client:
         members: tuple[ClusterMember, ...] = api.run(client.members())
         assert len(members) == 3
+
         status: ServerStatus = api.run(client.status())
         other = next(member for member in members if member.id != status.leader)
         api.run(client.maintenance.move_leader(other.id))
@@ -47,6 +48,7 @@ def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProces
     """Only serializable reads need no majority."""
     with api.connect(endpoints(cluster[:1]), timeout=20) as client:
         api.run(client.put("minority", "x"))
+
         for member in cluster[1:]:
             member.kill()
         try:
@@ -60,4 +62,5 @@ def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProces
                 member.start(wait=False)
             for member in cluster:
                 member.wait_ready()
+
         assert api.run(client.get("minority")).version in (1, 2, 3, 4)
