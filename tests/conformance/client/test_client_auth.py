@@ -21,15 +21,13 @@ from coord._wire import methods
 from coord.errors import AuthenticationFailed, PermissionDenied, RequestRefused
 from coord.ops import put
 from tests.conftest import make_server
-from tests.support.both_apis import (
-    Api,
-)
+from tests.support.both_apis import Api
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(90), pytest.mark.slow]  # they start many servers
 
-ROOT = {"user": "root", "password": "secret"}
+ROOT: dict[str, Any] = {"user": "root", "password": "secret"}
 
 
 @pytest.fixture(scope="session")

@@ -24,9 +24,7 @@ from coord.errors import (
     UsageError,
 )
 from coord.ops import Order, Target, missing, mod_revision, value, version
-from tests.support.both_apis import (
-    Api,
-)
+from tests.support.both_apis import APIS, Api
 from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.timeout(60)
@@ -229,7 +227,7 @@ def test_large_values(api: Api, client: Any) -> None:
 def test_future_revision(api: Api, client: Any) -> None:
     with pytest.raises(RequestRefused) as caught:
         api.run(client.get("k", revision=2**40))
-    assert caught.value.code == 11
+    assert caught.value.code == 11  # OUT_OF_RANGE
     assert caught.value.attempts == 1
 
     with pytest.raises(RequestRefused):
@@ -267,6 +265,7 @@ def test_status_and_members(api: Api, client: Any, server: ServerProcess) -> Non
     assert str(api.run(client.leader())) == server.target
 
 
+@pytest.mark.parametrize("api", APIS, indirect=True)
 def test_compaction(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
     with api.connect(fresh_server().endpoint) as client:
         first = api.run(client.put("k", "1")).revision
@@ -281,6 +280,7 @@ def test_compaction(fresh_server: Callable[..., ServerProcess], api: Api) -> Non
         assert api.run(client.get("k", revision=second)).text == "2"
 
 
+@pytest.mark.parametrize("api", APIS, indirect=True)
 def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
     with api.connect(fresh_server().endpoint) as client:
         revision = api.run(client.put("k", "1")).revision
@@ -294,6 +294,7 @@ def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
         assert api.run(client.maintenance.hash_kv()).hash != first.hash
 
 
+@pytest.mark.parametrize("api", APIS, indirect=True)
 def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
     server = fresh_server("--quota-backend-bytes=200000", "--auto-compaction-retention=0")  # the alarm stays
     with api.connect(server.endpoint) as client:

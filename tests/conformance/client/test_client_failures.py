@@ -21,9 +21,7 @@ from coord._client.connection import retry
 from coord._core.model import KeyValue, LeaseState
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, OutcomeUnknown, Unavailable, UsageError
 from tests.conftest import make_server
-from tests.support.both_apis import (
-    Api,
-)
+from tests.support.both_apis import Api
 from tests.support.servers import Port, ServerProcess
 from tests.support.timing import check_elapsed
 from tests.support.waiting import until

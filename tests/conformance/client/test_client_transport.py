@@ -16,9 +16,7 @@ from coord._core.log_queue import log_queue
 from coord.errors import AuthenticationFailed, CallTimeout, CertificateError, Unavailable, UsageError
 from tests.conftest import make_server
 from tests.support.authority import Authority
-from tests.support.both_apis import (
-    Api,
-)
+from tests.support.both_apis import Api
 from tests.support.servers import Port, ServerProcess
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]  # they start many servers

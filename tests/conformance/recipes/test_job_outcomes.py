@@ -10,9 +10,7 @@ import pytest
 import coord
 from coord.errors import JobFailed, JobLost, WaitTimeout
 from coord.types import Access
-from tests.support.both_apis import (
-    Api,
-)
+from tests.support.both_apis import Api
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, retry_until_response, until
 

@@ -19,13 +19,7 @@ from typing import Any
 
 import coord
 from coord._core.coroutines import run_blocking
-from tests.support.both_apis import (
-    as_callback,
-    connect,
-    on_loop,
-    resolve,
-    sleep,
-)
+from tests.support.both_apis import as_callback, connect, on_loop, resolve, sleep
 from tests.support.shortages import SHORTAGES
 from tests.support.waiting import PATIENCE
 

@@ -8,9 +8,7 @@ import pytest
 
 from coord._core.model import ClusterMember, ServerStatus
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
-from tests.support.both_apis import (
-    Api,
-)
+from tests.support.both_apis import Api
 from tests.support.servers import ServerProcess, running_cluster
 from tests.support.waiting import until
 

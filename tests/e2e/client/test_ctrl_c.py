@@ -12,9 +12,7 @@ import pytest
 import coord
 from tests.conftest import make_server
 from tests.e2e.support.waits import WAITS
-from tests.support.both_apis import (
-    APIS,
-)
+from tests.support.both_apis import APIS
 from tests.support.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]

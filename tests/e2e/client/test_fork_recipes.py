@@ -10,9 +10,7 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.support.both_apis import (
-    APIS,
-)
+from tests.support.both_apis import APIS
 from tests.support.servers import ROOT, ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]

@@ -28,14 +28,7 @@ import coord
 from coord._core.coroutines import run_blocking
 from coord._core.error_groups import TRANSIENT
 from coord.errors import LeaseLost, NoInstances, NotOwner, WaitTimeout
-from tests.support.both_apis import (
-    as_async,
-    as_callback,
-    connect,
-    on_loop,
-    resolve,
-    sleep,
-)
+from tests.support.both_apis import as_async, as_callback, connect, on_loop, resolve, sleep
 from tests.support.waiting import PATIENCE, until
 
 PACKAGE = os.path.dirname(coord.__file__)

@@ -22,7 +22,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         raise pytest.UsageError(f"--recipes: unknown {sorted(unknown)}, known are {', '.join(SCENARIOS)}")
 
     metafunc.parametrize("recipe", recipes)
-    metafunc.parametrize("api", APIS)
+    metafunc.parametrize("api_name", APIS)
     metafunc.parametrize("situation", SITUATIONS, ids=[name.replace(" ", "-") for name in SITUATIONS])
 
 

@@ -14,15 +14,15 @@ pytestmark = pytest.mark.timeout(300)
 
 def test_matrix(
     recipe: str,
-    api: str,
+    api_name: str,
     situation: str,
     server: ServerProcess,
     prefix: bytes,
     record_property: Callable[[str, object], None],
 ) -> None:
     # For the summary table.
-    for what, value in (("recipe", recipe), ("api", api), ("server", server.kind), ("situation", situation)):
+    for what, value in (("recipe", recipe), ("api", api_name), ("server", server.kind), ("situation", situation)):
         record_property(what, value)
 
     name = f"{recipe}-{prefix.decode().rstrip('/')}"
-    SCENARIOS[recipe](api, situation, server, name).run()
+    SCENARIOS[recipe](api_name, situation, server, name).run()

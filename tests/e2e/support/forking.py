@@ -18,10 +18,7 @@ from typing import Any
 
 import coord
 from tests.e2e.support.holds import HOLDS, Held
-from tests.support.both_apis import (
-    resolve,
-    run_with_client,
-)
+from tests.support.both_apis import resolve, run_with_client
 
 SECONDS = 40  # a hung process dumps its stacks and exits
 SHORT_SECONDS = 8.0  # missing ownership is reported immediately, even on a busy machine

@@ -8,11 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from tests.support.both_apis import (
-    as_async,
-    next_item,
-    resolve,
-)
+from tests.support.both_apis import as_async, next_item, resolve
 
 
 class Held(NamedTuple):

@@ -13,11 +13,7 @@ import time
 from typing import Any
 
 from tests.e2e.support.waits import WAITS
-from tests.support.both_apis import (
-    resolve,
-    run_with_client,
-    sleep,
-)
+from tests.support.both_apis import resolve, run_with_client, sleep
 
 IDLE_SECONDS = 0.6  # seconds without CPU use after which a process counts as waiting
 EXIT_SECONDS = 15.0  # an idle machine handles an interrupt within a second or two

@@ -11,13 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import coord
-from tests.support.both_apis import (
-    as_async,
-    as_callback,
-    iterate,
-    next_item,
-    resolve,
-)
+from tests.support.both_apis import as_async, as_callback, iterate, next_item, resolve
 
 Prepare = Callable[[coord.Client], object]
 Wait = Callable[[Any], Awaitable[object]]
