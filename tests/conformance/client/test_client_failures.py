@@ -18,7 +18,7 @@ from coord import Client
 from coord._client import address
 from coord._client.client import AsyncClient
 from coord._client.connection import retry
-from coord._core.model import KeyValue, LeaseState
+from coord._core.model import LeaseState
 from coord.errors import CallTimeout, ClosedError, ClusterReset, CoordError, OutcomeUnknown, Unavailable, UsageError
 from tests.conftest import make_server
 from tests.support.both_apis import Api
@@ -321,28 +321,24 @@ async def closed_between_attempts(address: str) -> asyncio.Task[object]:
     return task
 
 
-def test_close_ends_tasks_that_wait_for_a_dead_server(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_close_ends_tasks_that_wait_for_a_dead_server(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
 
-    async def program() -> None:
-        task = await closed_between_attempts(dead_port)
-        with pytest.raises(ClosedError):
-            await asyncio.wait_for(task, 20)
-
-    asyncio.run(program())
+    task = await closed_between_attempts(dead_port)
+    with pytest.raises(ClosedError):
+        await asyncio.wait_for(task, 20)
 
 
-def test_a_task_cancelled_right_after_the_close_is_cancelled(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_task_cancelled_right_after_the_close_is_cancelled(
+    dead_port: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A caller that retries on every error would never finish, and the task that cancels it would hang."""
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
 
-    async def program() -> None:
-        task = await closed_between_attempts(dead_port)
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    asyncio.run(program())
+    task = await closed_between_attempts(dead_port)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
 
 
 def test_after_close(own_server: ServerProcess, api: Api) -> None:
@@ -357,23 +353,20 @@ def test_after_close(own_server: ServerProcess, api: Api) -> None:
         assert client.closed
 
 
-def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
+async def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
     """Closing a grpc.aio channel cancels the tasks waiting on it; they must not appear cancelled."""
+    client = AsyncClient(own_server.endpoint, timeout=None)
+    await client.get("a")
 
-    async def program() -> list[BaseException | KeyValue | None]:
-        client = AsyncClient(own_server.endpoint, timeout=None)
-        await client.get("a")
+    with frozen(own_server):
+        tasks = [asyncio.create_task(client.get("a")) for _ in range(3)]
+        for _ in range(10):
+            await asyncio.sleep(0)  # until all of them are waiting for a response
 
-        with frozen(own_server):
-            tasks = [asyncio.create_task(client.get("a")) for _ in range(3)]
-            for _ in range(10):
-                await asyncio.sleep(0)  # until all of them are waiting for a response
+        tasks[0].cancel()
+        await client.close()
+        ended = await asyncio.gather(*tasks, return_exceptions=True)
 
-            tasks[0].cancel()
-            await client.close()
-            return await asyncio.gather(*tasks, return_exceptions=True)
-
-    ended = asyncio.run(program())
     assert [type(result) for result in ended] == [asyncio.CancelledError, ClosedError, ClosedError]
 
 
