@@ -17,7 +17,7 @@ from tests.support.servers import CLUSTER, LastingThread, ServerProcess, leader_
 
 SIZE: Final = 3
 QUICK: Final = ("--heartbeat-interval=50", "--election-timeout=500")
-BREATHS: Final = (1.0, 1.0, 5.0)
+PAUSES: Final = (1.0, 1.0, 5.0)
 """Maximum seconds between recovery and the next fault, used in rotation. The longest pause is never shortened.
 
 A new leader resets leases to their full TTL, so no lease would expire if leaders changed constantly.
@@ -165,12 +165,12 @@ class FaultyCluster(ServerProcess):
         kinds = list(FAULTS)
         weights = list(FAULTS.values())
         try:
-            for breath in itertools.cycle(BREATHS):
+            for longest in itertools.cycle(PAUSES):
                 self._faults_enabled.wait()
 
-                pause = breath
-                if breath != max(BREATHS):
-                    pause = random.uniform(0.0, breath)
+                pause = longest
+                if longest != max(PAUSES):
+                    pause = random.uniform(0.0, longest)
                 if self._closing.wait(pause):
                     return
 

@@ -16,7 +16,7 @@ HISTORY = [A1, A2, B2, A4, B5]
 
 
 def stream(start: int, *answers: Answer) -> Told:
-    return Told("somebody", start, list(answers))
+    return Told("watcher", start, list(answers))
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def open_console(url: str) -> None:
 
 
 def follow(session: str, terminal: Terminal, seen: dict[str, str]) -> None:
-    """Play one ``console`` block: type its commands, and wait for its other lines."""
+    """Run one ``console`` block: type its commands, and wait for its other lines."""
     for line in session.splitlines():
         if line == "^C":
             terminal.finish(signal.SIGINT)

@@ -83,19 +83,25 @@ class Host(ExitStack):
 
     def __init__(self, home: Path) -> None:
         super().__init__()
+
+        # Try the same setup once, to find out whether this machine allows it.
         trial = ["env", f"PATH={_PATH}", *_UNSHARE, "sh", "-ec", _NETWORK + _CABLE.format(1)]
         tried = subprocess.run(trial, capture_output=True, text=True, check=False)
         if tried.returncode:
             pytest.skip(f"needs user namespaces, bridges and the command ip: {tried.stderr}")
+
         self.home = home
         self._addresses = {"localhost": "127.0.0.1"}
         self._count = 0
+
+        # A sleeping process keeps the namespaces of the network alive.
         (home / "hosts").touch()
         script = f"{_NETWORK}mount --bind {home}/hosts /etc/hosts; echo ready; exec sleep infinity"
         holder = self.enter_context(
             Subprocess("env", f"PATH={_PATH}", *_UNSHARE, *_DIE_WITH_PARENT, "sh", "-ec", script)
         )
         holder.wait_for("ready")
+
         self._enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--mount", "--preserve-credentials"]
         self._enter += ["env", "-i", f"PATH={_PATH}", f"PYTHONPATH={ROOT}"]
 
@@ -113,17 +119,22 @@ class Host(ExitStack):
     ) -> Container:
         """Start a container. Its name gets a new address each time. Mounts must be in /var/lib, /srv, /etc or
         /run/secrets."""
+
+        # Connect a new network namespace to the bridge, and publish its address.
         self._count += 1
         assert self.succeeds("sh", "-ec", _CABLE.format(self._count))
         self._addresses[name] = f"192.0.2.{self._count}"
-        (self.home / "hosts").write_text("".join(f"{address} {each}\n" for each, address in self._addresses.items()))
+        (self.home / "hosts").write_text("".join(f"{address} {host}\n" for host, address in self._addresses.items()))
+
+        # Mount the volumes, make everything else read-only, and drop the privileges.
         parents = {str(Path(target).parent) for target in mounts}
         script = "".join(
-            _ETC if each == "/etc" else f"mkdir -p {each}; mount -t tmpfs none {each}\n" for each in parents
+            _ETC if parent == "/etc" else f"mkdir -p {parent}; mount -t tmpfs none {parent}\n" for parent in parents
         )
         for target, source in mounts.items():
             script += f"{'mkdir' if source.is_dir() else 'touch'} {target}; mount --bind {source} {target}\n"
         script += f"{_READ_ONLY}exec unshare --map-user={user} --map-group={user} {shlex.join(command)}"
+
         enter = [*self._enter, *map("=".join, variables.items()), "nsenter", f"--net=/run/netns/n{self._count}"]
         words = [*enter, *_DIE_WITH_PARENT, "unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script]
         container = self.enter_context(Container(words, self._addresses[name], enter))

@@ -32,7 +32,7 @@ def step_of(value: bytes) -> int:
 
 
 def request(writer: int, step: int) -> dict[str, Any]:
-    """The proposal of one step."""
+    """Return the proposal of one step. `Writer._do` has the effect of each kind."""
     value = value_of(step)
     kind = step % KINDS
     if kind == 0:
@@ -118,9 +118,11 @@ class Checker:
         known = {b"w%d/" % writer.number for writer in self.writers}
         for key in found:
             if key[: key.index(b"/") + 1] not in known:
-                raise Loss(f"a key from nowhere: {key!r}")
+                raise Loss(f"a key of no writer: {key!r}")
+
         for writer in self.writers:
             self._check(writer, found)
+
         leased = {key for key in found if key.endswith(b"/single")}
         if attached != leased:
             raise Loss(f"the lease has {sorted(attached)}, but {sorted(leased)} exist")
@@ -129,14 +131,18 @@ class Checker:
     def _check(self, writer: Writer, found: dict[bytes, int]) -> None:
         prefix = b"w%d/" % writer.number
         mine = {key: step for key, step in found.items() if key.startswith(prefix)}
+
+        # Every step writes its number, so the highest one shows how many steps have survived.
         steps = max(mine.values(), default=0)
         reported = self.acknowledged[writer.number]
         if steps < reported:
             raise Loss(f"writer {writer.number}: step {reported} was acknowledged, but only {steps} are there")
+
         writer.advance(steps)
         if mine != writer.keys:
             differing = sorted(key for key in mine.keys() | writer.keys.keys() if mine.get(key) != writer.keys.get(key))
             raise Loss(f"writer {writer.number}: after step {steps} these keys are wrong: {differing}")
+
         self.acknowledged[writer.number] = steps
 
 

@@ -40,6 +40,7 @@ class Application:
             began = time.monotonic()
             guard.check()
             self.note("owns", began, kind=kind, fence=guard.fence)
+
             with suppress(CallTimeout, OutcomeUnknown, Unavailable):
                 found = self.client.get(kind, timeout=0.5)
                 value = int(found.text) + 1 if found else 1
@@ -47,6 +48,7 @@ class Application:
                 result = guard.txn().put(kind, str(value)).put(entry, f"{guard.fence} {value}").commit(timeout=0.5)
                 self.note("wrote", began, kind=kind, fence=guard.fence, value=value)
                 self.note("committed", time.monotonic(), revision=result.header.revision)
+
             time.sleep(PAUSE)
 
     def lock(self) -> None:

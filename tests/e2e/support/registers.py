@@ -68,10 +68,11 @@ class Recorder:
             client.put(self._key, value)
         except CoordError as error:
             if not error.outcome_known:
-                self._calls.append(Call(self._key, value, None, began, FOREVER))
+                self._calls.append(Call(self._key, write=value, read=None, began=began, ended=FOREVER))
             return
+
         self.last_success = time.monotonic()
-        self._calls.append(Call(self._key, value, None, began, self.last_success))
+        self._calls.append(Call(self._key, write=value, read=None, began=began, ended=self.last_success))
 
     def _read(self, client: Client) -> None:
         began = time.monotonic()
@@ -79,8 +80,9 @@ class Recorder:
             found = client.get(self._key)
         except CoordError:
             return
+
         text = None if found is None else found.text
-        self._calls.append(Call(self._key, None, text, began, time.monotonic()))
+        self._calls.append(Call(self._key, write=None, read=text, began=began, ended=time.monotonic()))
 
 
 def is_linearizable(calls: Sequence[Call]) -> bool:
@@ -92,17 +94,20 @@ def is_linearizable(calls: Sequence[Call]) -> bool:
     order = sorted(_decided(calls), key=lambda call: call.began)
     seen: set[tuple[int, frozenset[int], str | None]] = set()
     trail: list[tuple[int, frozenset[int], str | None]] = [(0, frozenset(), None)]
+
     # A state is the length of the completed prefix, the set of other completed calls, and the register's value.
     while trail:
         done, ahead, value = trail.pop()
         while done in ahead:
             ahead = ahead - {done}
             done += 1
+
         if done == len(order):
             return True
         if (done, ahead, value) in seen:
             continue
         seen.add((done, ahead, value))
+
         for number in reversed(_next(order, done, ahead)):
             call = order[number]
             if call.write is not None:

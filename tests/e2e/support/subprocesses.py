@@ -37,7 +37,7 @@ class Subprocess:
     both pipes, but a line of one pipe may overtake an earlier line of the other.
 
     Args:
-        words: The command.
+        command: The program and its arguments.
         environment: Additional environment variables.
         pipe_stdin: Whether `send_line` will be used.
         stdout_only: Whether `printed_at` and `wait_for` ignore stderr, where a warning may contain any short word.
@@ -45,7 +45,7 @@ class Subprocess:
 
     def __init__(
         self,
-        *words: str,
+        *command: str,
         environment: dict[str, str] | None = None,
         pipe_stdin: bool = False,
         stdout_only: bool = False,
@@ -54,11 +54,11 @@ class Subprocess:
         self.stderr = Output()
         self._both = Output()
         self._searched = self.stdout if stdout_only else self._both
-        self._news = threading.Condition()
+        self._line_added = threading.Condition()
 
         # An unbuffered `print` writes each argument separately. In a shared pipe, a warning could land between them.
         self._process = subprocess.Popen(
-            words,
+            command,
             stdin=subprocess.PIPE if pipe_stdin else None,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -76,11 +76,11 @@ class Subprocess:
 
     def _read(self, pipe: Iterable[str], output: Output) -> None:
         for line in pipe:
-            with self._news:
+            with self._line_added:
                 entry = (time.monotonic(), line.rstrip("\n"))
                 output.lines.append(entry)
                 self._both.lines.append(entry)
-                self._news.notify_all()
+                self._line_added.notify_all()
 
     def _finish_reading(self) -> None:
         """Wait for the end of both pipes, but not indefinitely: an orphaned child may keep them open."""
@@ -106,10 +106,11 @@ class Subprocess:
 
     def wait_for(self, text: str, seconds: float = 30.0) -> float:
         """Wait for a line containing `text`, and return the time at which it arrived."""
-        with self._news:
-            self._news.wait_for(lambda: self.printed_at(text) is not None, seconds)
+        with self._line_added:
+            self._line_added.wait_for(lambda: self.printed_at(text) is not None, seconds)
+
         when = self.printed_at(text)
-        assert when is not None, f"{text!r} was not said within {seconds} s, but:\n{self._aborted()}"
+        assert when is not None, f"{text!r} was not printed within {seconds} s, but:\n{self._aborted()}"
         return when
 
     def send_line(self, line: str) -> None:
@@ -130,7 +131,7 @@ class Subprocess:
         try:
             code = self._process.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"it did not end within {seconds} s, and said:\n{self._aborted()}") from None
+            raise AssertionError(f"it did not exit within {seconds} s, and printed:\n{self._aborted()}") from None
         self._finish_reading()
         return code
 
@@ -159,14 +160,14 @@ class Subprocess:
                 pipe.close()
 
 
-def coord(*words: str, environment: dict[str, str] | None = None) -> Subprocess:
+def coord(*arguments: str, environment: dict[str, str] | None = None) -> Subprocess:
     """The `coord` command."""
-    return Subprocess(sys.executable, "-m", "coord.cli.main", *words, environment=environment)
+    return Subprocess(sys.executable, "-m", "coord.cli.main", *arguments, environment=environment)
 
 
-def python(code: str, *words: str, environment: dict[str, str] | None = None) -> Subprocess:
+def python(code: str, *arguments: str, environment: dict[str, str] | None = None) -> Subprocess:
     """A Python program."""
-    return Subprocess(sys.executable, "-W", "ignore", "-c", code, *words, environment=environment)
+    return Subprocess(sys.executable, "-W", "ignore", "-c", code, *arguments, environment=environment)
 
 
 def alive(pid: int) -> bool:

@@ -17,6 +17,7 @@ def record(file: str, line: object) -> None:
 
 
 def hold(kind: str, lock: Any) -> None:
+    """Record the fence twice in each hold. Overlapping holds would separate the pairs."""
     for _ in range(3):
         with lock as held:
             record(kind, held.fence)
@@ -34,15 +35,19 @@ def main(name: str) -> None:
             "writer": client.rwlock("stock", ttl=60).write(),
             "permit": client.semaphore("stock", 1, ttl=60),
         }
+
         for number in itertools.count():
             # In sequence, one working lock would stagger the applications, and hide that another one is broken.
             list(threads.map(hold, locks, locks.values()))
+
             jobs = [f"{name}-{number}-{index}" for index in range(10)]
             queue.put(jobs[0])
             queue.put_many(jobs[1:])  # a backlog, so that the workers compete for several jobs at once
             record("put", "\n".join(jobs))
+
             if Path("stop").exists():
                 break
+
         queue.join(60)
         worker.stop()
 
