@@ -30,11 +30,8 @@ def make_instance(number: int, host: str = "first") -> Instance:
 async def put(client: Any, instances: list[Instance], lease: int) -> None:
     """Store the instances on one lease, as other processes would."""
     for at in range(0, len(instances), BATCH_SIZE):
-        await (
-            client.txn()
-            .then(*(Put(instance.key, instance._encode(), lease) for instance in instances[at : at + BATCH_SIZE]))
-            .commit()
-        )
+        puts = [Put(instance.key, instance._encode(), lease) for instance in instances[at : at + BATCH_SIZE]]
+        await client.txn().then(*puts).commit()
 
 
 async def registered(client: Any, number: int) -> Any:
