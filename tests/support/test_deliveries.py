@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.load.deliveries import Answer, Change, Told, Written, faults, lost, out_of_turn
+from tests.e2e.load.deliveries import Change, Received, Response, Written, faults, lost, out_of_turn
 
 # Each change is named after its key and its revision.
 A1 = Change(b"a", 1, b"x", created=1, version=1)
@@ -15,44 +15,44 @@ B5 = Change(b"b", 5, b"z", created=2, version=2)
 HISTORY = [A1, A2, B2, A4, B5]
 
 
-def stream(start: int, *answers: Answer) -> Told:
-    return Told("watcher", start, list(answers))
+def stream(start: int, *responses: Response) -> Received:
+    return Received("watcher", start, list(responses))
 
 
 @pytest.mark.parametrize(
     "seen",
     [
         stream(1),
-        stream(1, Answer(1, (A1,)), Answer(2, (A2, B2)), Answer(3), Answer(5, (A4, B5)), Answer(9)),
-        stream(2, Answer(5, (A2, B2, A4))),
-        stream(3, Answer(3), Answer(4, (A4,)), Answer(4)),
-        stream(9, Answer(8)),
+        stream(1, Response(1, (A1,)), Response(2, (A2, B2)), Response(3), Response(5, (A4, B5)), Response(9)),
+        stream(2, Response(5, (A2, B2, A4))),
+        stream(3, Response(3), Response(4, (A4,)), Response(4)),
+        stream(9, Response(8)),
     ],
 )
-def test_valid_deliveries_are_accepted(seen: Told) -> None:
+def test_valid_deliveries_are_accepted(seen: Received) -> None:
     assert list(faults(seen, HISTORY)) == []
 
 
 @pytest.mark.parametrize(
     ("seen", "fault"),
     [
-        (stream(1, Answer(2, (A2, B2)), Answer(2, (A1,))), "not ordered"),
-        (stream(1, Answer(2, (A2, B2, A1))), "not ordered"),
-        (stream(1, Answer(2, (A1, B2, A2))), "another order"),
-        (stream(4, Answer(2, (A2, B2))), "not ordered"),
-        (stream(1, Answer(1, (A1,)), Answer(2, (A1, A2, B2))), "not unique"),
-        (stream(1, Answer(2, (A1, A2))), "not atomic"),
-        (stream(1, Answer(2, (A1, A2)), Answer(2, (B2,))), "not ordered: 2 came in an answer after 2"),
-        (stream(1, Answer(1, (A1,)), Answer(5, (A4,))), "not reliable"),
-        (stream(2, Answer(5, (A4,))), "not reliable"),
-        (stream(1, Answer(1, (Change(b"a", 1, b"other", created=1, version=1),))), "never happened"),
-        (stream(1, Answer(1, (A1,)), Answer(3, (Change(b"a", 3, b"q", created=1, version=3),))), "never happened"),
-        (stream(1, Answer(1, (A1,)), Answer(2), Answer(2, (A2, B2))), "a bookmark ahead"),
-        (stream(3, Answer(4)), "a bookmark ahead"),
-        (stream(1, Answer(0, (A1,))), "an answer of revision 0"),
+        (stream(1, Response(2, (A2, B2)), Response(2, (A1,))), "not ordered"),
+        (stream(1, Response(2, (A2, B2, A1))), "not ordered"),
+        (stream(1, Response(2, (A1, B2, A2))), "another order"),
+        (stream(4, Response(2, (A2, B2))), "not ordered"),
+        (stream(1, Response(1, (A1,)), Response(2, (A1, A2, B2))), "not unique"),
+        (stream(1, Response(2, (A1, A2))), "not atomic"),
+        (stream(1, Response(2, (A1, A2)), Response(2, (B2,))), "not ordered: 2 came in an answer after 2"),
+        (stream(1, Response(1, (A1,)), Response(5, (A4,))), "not reliable"),
+        (stream(2, Response(5, (A4,))), "not reliable"),
+        (stream(1, Response(1, (Change(b"a", 1, b"other", created=1, version=1),))), "never happened"),
+        (stream(1, Response(1, (A1,)), Response(3, (Change(b"a", 3, b"q", created=1, version=3),))), "never happened"),
+        (stream(1, Response(1, (A1,)), Response(2), Response(2, (A2, B2))), "a bookmark ahead"),
+        (stream(3, Response(4)), "a bookmark ahead"),
+        (stream(1, Response(0, (A1,))), "an answer of revision 0"),
     ],
 )
-def test_invalid_deliveries_are_reported(seen: Told, fault: str) -> None:
+def test_invalid_deliveries_are_reported(seen: Received, fault: str) -> None:
     assert any(fault in message for message in faults(seen, HISTORY))
 
 
