@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from unittest.mock import patch
 
@@ -15,15 +15,13 @@ from tests.server.waiting import until
 from tests.support.servers import Port
 
 
-def run(
-    directory: Path,
-    scenario: Callable[[Server, Server, Server], Awaitable[None]],
-    heartbeat_ms: int = 50,
-    options: Sequence[str] = (),
-) -> None:
-    """Run a scenario, passing the leader as its first argument."""
-
-    async def main(urls: list[str]) -> None:
+@asynccontextmanager
+async def three_members(
+    directory: Path, heartbeat_ms: int = 50, options: Sequence[str] = ()
+) -> AsyncIterator[list[Server]]:
+    """Run a cluster, and provide its servers with the leader first. The block may take 40 seconds."""
+    with ExitStack() as stack:
+        urls = [f"http://127.0.0.1:{stack.enter_context(closing(Port())).number}" for _ in range(3)]
         shared = [
             *("--unsafe-no-fsync", f"--heartbeat-interval={heartbeat_ms}", "--election-timeout=50000"),
             *(f"--{name}-client-urls=http://127.0.0.1:0" for name in ("listen", "advertise")),
@@ -34,23 +32,25 @@ def run(
             own = [f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")]
             words = [*shared, *options, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
             servers.append(Server(flags.build(flags.split(words)[0])))
+
         starting = asyncio.gather(*(server.start() for server in servers))
         try:
             await until(lambda: all(server._peers for server in servers))
             ids = [server.member.identity.member_id for server in servers]
             await until(lambda: all(server.member.network.connected(other) for server in servers for other in ids))
+
+            # No member would campaign by itself within the test.
             servers[0].member.network._raft.campaign()
             servers[0].member.replica.step(())
             await asyncio.wait_for(starting, 30)
-            await asyncio.wait_for(scenario(*servers), 40)
+
+            async with asyncio.timeout(40):
+                yield servers
         finally:
             for server in servers:
                 server.member.replica.fail_pending()
             with patch("coord.server.replica.network.Network.resign"):
                 await asyncio.gather(*(server.stop() for server in servers))
-
-    with ExitStack() as stack:
-        asyncio.run(main([f"http://127.0.0.1:{stack.enter_context(closing(Port())).number}" for _ in range(3)]))
 
 
 async def put(server: Server) -> None:

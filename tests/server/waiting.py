@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -17,7 +16,3 @@ async def turn(times: int = 3) -> None:
     """Let the loop run scheduled callbacks."""
     for _ in range(times):
         await asyncio.sleep(0)
-
-
-def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 20))

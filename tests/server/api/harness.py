@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -17,8 +14,6 @@ from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.api.maintenance import MaintenanceApi
 from coord.server.api.watch import WatchApi
-from coord.server.boot import open_member
-from coord.server.config.server_config import ServerConfig
 from coord.server.member import LocalMember
 from coord.server.runtime.pending import Pending
 from coord.server.transport.certificate_expiry import CertificateExpiry
@@ -59,26 +54,6 @@ class Bench:
         answer = await self.call(methods.KV_PUT, pb.PutRequest(key=key, value=value, lease=lease))
         assert isinstance(answer, pb.PutResponse)
         return answer
-
-
-def run(scenario: Callable[[Bench], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with opened() as bench:
-            await asyncio.wait_for(scenario(bench), 20)
-
-    asyncio.run(main())
-
-
-@asynccontextmanager
-async def opened() -> AsyncIterator[Bench]:
-    fatal: list[BaseException] = []
-    member = open_member(ServerConfig(), asyncio.get_running_loop(), memory=True, on_fatal=fatal.append)
-    await member.start()
-    try:
-        yield Bench(member, fatal)
-    finally:
-        await member.stop()
-    assert fatal == []
 
 
 async def enable_users(bench: Bench) -> None:

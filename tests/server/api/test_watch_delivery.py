@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from itertools import pairwise
 
 import h2.settings
+import pytest
 
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord.server.watch.stream import QUEUE_RESPONSES
-from tests.server.api.harness import Bench, run
+from tests.server.api.harness import Bench
 from tests.server.transport import grpc_client
+
+pytestmark = pytest.mark.timeout(20)
 
 Client = grpc_client.Bench
 CREATE = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 
-def play(scenario: Callable[[Bench, Client], Awaitable[None]]) -> None:
-    run(lambda bench: scenario(bench, Client(methods.WATCH, bench.table.routes[methods.WATCH.path].handler)))
+@pytest.fixture
+async def client(bench: Bench) -> Client:
+    """A gRPC client of the member's watch handler."""
+    return Client(methods.WATCH, bench.table.routes[methods.WATCH.path].handler)
 
 
 def revisions(client: Client, call: int) -> list[int]:
@@ -27,58 +31,48 @@ def revisions(client: Client, call: int) -> list[int]:
     return [event.kv.mod_revision for each in client.answers(call, pb.WatchResponse) for event in each.events]
 
 
-def test_events_are_written_before_the_put_is_acknowledged() -> None:
-    async def scenario(bench: Bench, client: Client) -> None:
-        call = client.begin(CREATE)
-        await client.turn()
-        assert await bench.replica.propose(put=pb.PutRequest(key=b"k")).map(lambda _: revisions(client, call)) == [2]
-
-    play(scenario)
+async def test_events_are_written_before_the_put_is_acknowledged(bench: Bench, client: Client) -> None:
+    call = client.begin(CREATE)
+    await client.turn()
+    assert await bench.replica.propose(put=pb.PutRequest(key=b"k")).map(lambda _: revisions(client, call)) == [2]
 
 
-def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue() -> None:
-    async def scenario(bench: Bench, client: Client) -> None:
-        call = client.begin(*[CREATE] * 3 * QUEUE_RESPONSES)
-        await client.turn(20)
-        written = bench.replica.propose(put=pb.PutRequest(key=b"k"))
-        assert await written.map(lambda _: bench.state.watch_hub.statistics()["slow_watchers"]) == 0
-        assert revisions(client, call) == [2] * 3 * QUEUE_RESPONSES
+async def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue(
+    bench: Bench, client: Client
+) -> None:
+    call = client.begin(*[CREATE] * 3 * QUEUE_RESPONSES)
+    await client.turn(20)
+    written = bench.replica.propose(put=pb.PutRequest(key=b"k"))
+    assert await written.map(lambda _: bench.state.watch_hub.statistics()["slow_watchers"]) == 0
+    assert revisions(client, call) == [2] * 3 * QUEUE_RESPONSES
 
-    play(scenario)
 
+async def test_a_client_that_stops_reading_gets_every_event_in_order_later(bench: Bench, client: Client) -> None:
+    def set_window(size: int) -> None:
+        client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
+        client.exchange()
 
-def test_a_client_that_stops_reading_gets_every_event_in_order_later() -> None:
-    async def scenario(bench: Bench, client: Client) -> None:
-        def set_window(size: int) -> None:
-            client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
-            client.exchange()
-
-        call = client.begin(CREATE)
-        await client.turn()
+    call = client.begin(CREATE)
+    await client.turn()
+    await bench.put(b"k")
+    set_window(100)
+    for _ in range(2 * QUEUE_RESPONSES):
         await bench.put(b"k")
-        set_window(100)
-        for _ in range(2 * QUEUE_RESPONSES):
-            await bench.put(b"k")
-        hub = bench.state.watch_hub
-        assert hub.statistics()["pending_responses"] == QUEUE_RESPONSES
-        assert hub.statistics()["slow_watchers"] == 1
-        set_window(60_000)
-        await asyncio.gather(*(bench.put(b"k") for _ in range(3)))
-        await client.turn(20)
-        assert revisions(client, call) == list(range(2, bench.state.revision + 1))
-
-    play(scenario)
+    hub = bench.state.watch_hub
+    assert hub.statistics()["pending_responses"] == QUEUE_RESPONSES
+    assert hub.statistics()["slow_watchers"] == 1
+    set_window(60_000)
+    await asyncio.gather(*(bench.put(b"k") for _ in range(3)))
+    await client.turn(20)
+    assert revisions(client, call) == list(range(2, bench.state.revision + 1))
 
 
-def test_the_requests_of_a_connection_are_spread_over_loop_iterations() -> None:
-    async def scenario(bench: Bench, client: Client) -> None:
-        for _ in range(10):
-            client.begin(*[CREATE] * 100)
-        created = [0]
-        for _ in range(20):
-            await client.turn(1)
-            created.append(bench.state.watch_hub.statistics()["watchers"])
-        assert created[-1] == 1000
-        assert max(later - earlier for earlier, later in pairwise(created)) <= 200
-
-    play(scenario)
+async def test_the_requests_of_a_connection_are_spread_over_loop_iterations(bench: Bench, client: Client) -> None:
+    for _ in range(10):
+        client.begin(*[CREATE] * 100)
+    created = [0]
+    for _ in range(20):
+        await client.turn(1)
+        created.append(bench.state.watch_hub.statistics()["watchers"])
+    assert created[-1] == 1000
+    assert max(later - earlier for earlier, later in pairwise(created)) <= 200

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from unittest.mock import Mock
 
@@ -74,9 +73,9 @@ def test_hashes_after_another_compaction_are_not_compared() -> None:
 
 
 @pytest.mark.parametrize(("code", "fatal"), [(errno.EMFILE, False), (errno.EIO, True)])
-def test_a_failed_hash_stops_the_member_unless_it_only_lacked_a_descriptor(code: int, fatal: bool) -> None:
+async def test_a_failed_hash_stops_the_member_unless_it_only_lacked_a_descriptor(code: int, fatal: bool) -> None:
     replica = Mock()
     replica.state.members.list.return_value = [Mock()] * 3
     replica.state.hash_kv_steps.side_effect = OSError(code, "the hash failed")
-    asyncio.run(CorruptionCheck(replica, Mock())._check())
+    await CorruptionCheck(replica, Mock())._check()
     assert replica.fatal.called == fatal

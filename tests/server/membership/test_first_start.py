@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -29,26 +29,21 @@ C = "http://c:1"
 LAST_ID = (1 << 64) - 1
 
 
-def run(
-    directory: Path,
-    responses: dict[str, MembersResponse],
-    check: Callable[[FirstStart], Awaitable[None]],
-    founders: str = f"a={A},b={B}",
-) -> None:
-    """Run `check` on the founder "a". Only the URLs in `responses` respond."""
+@contextmanager
+def first_start(
+    directory: Path, responses: dict[str, MembersResponse], founders: str = f"a={A},b={B}"
+) -> Iterator[FirstStart]:
+    """Start the founder "a" on its data directory. Only the URLs in `responses` respond."""
 
     async def call(url: str, *_: Any) -> MembersResponse:
         if url not in responses:
             raise Refused(statuses.NO_LEADER)
         return responses[url]
 
-    async def main() -> None:
-        with open_database(config, environment.files) as (_, backend):
-            await check(FirstStart(config, environment, backend))
-
     config = ServerConfig("a", str(directory), initial_advertise_peer_urls=[A], initial_cluster=founders)
     environment = Environment(dialer=lambda _: Mock(call=call))
-    asyncio.run(main())
+    with open_database(config, environment.files) as (_, backend):
+        yield FirstStart(config, environment, backend)
 
 
 async def waits(start: FirstStart, reason: str) -> None:
@@ -57,32 +52,31 @@ async def waits(start: FirstStart, reason: str) -> None:
             await start._attempt()
 
 
-def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path) -> None:
+async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path) -> None:
     founders = f"a={A},b={B},c={C}"
     b = MembersResponse(newcomer=founder("b", LAST_ID - 1, initial_cluster=founders))
     c = MembersResponse(newcomer=founder("c", LAST_ID, initial_cluster=founders))
 
-    async def before_crash(start: FirstStart) -> None:
+    with first_start(tmp_path, {B: b, C: c}, founders) as start:
         for other in (b, c):
             await waits(start, "not agreed")
             other.newcomer.founding.CopyFrom(start.own.founding)
 
-    async def after_crash(start: FirstStart) -> None:
+    with first_start(tmp_path, {B: b, C: c}, founders) as start:
         assert (await start._attempt()).founding == b.newcomer.founding
-
-    run(tmp_path, {B: b, C: c}, before_crash, founders)
-    run(tmp_path, {B: b, C: c}, after_crash, founders)
 
 
 @pytest.mark.parametrize("evidence", ["connected", "published", "removed"])
-def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_used(tmp_path: Path, evidence: str) -> None:
+async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_used(
+    tmp_path: Path, evidence: str
+) -> None:
     responses = {B: MembersResponse(newcomer=founder("b", LAST_ID))}
 
-    async def store_record(start: FirstStart) -> None:
+    with first_start(tmp_path, responses) as start:
         await waits(start, "not agreed")
         responses[B] = MembersResponse(cluster_id=9, members=start.own.founding.members, founding=start.own.founding)
 
-    async def start_image(start: FirstStart) -> None:
+    with first_start(tmp_path, responses) as start:
         old = start.own.member.ID
         assert (await start._attempt()).identity.member_id == old
         responses[C] = witness = copy.deepcopy(responses[B])
@@ -97,44 +91,39 @@ def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_used(tmp_
         assert old != start.own.member.ID
         del responses[C]
 
-    run(tmp_path, responses, store_record)
-    run(tmp_path, responses, start_image)
-    run(tmp_path, responses, lambda start: waits(start, "has not admitted"))
+    with first_start(tmp_path, responses) as start:
+        await waits(start, "has not admitted")
 
 
-def test_a_server_that_was_called_does_not_found(tmp_path: Path) -> None:
+async def test_a_server_that_was_called_does_not_found(tmp_path: Path) -> None:
     responses = {B: MembersResponse(newcomer=founder("b", 2))}
 
-    async def check(start: FirstStart) -> None:
+    with first_start(tmp_path, responses) as start:
         start.called_by(Introduction(3, 3, (C,)))
         await waits(start, "has called from http://c:1")
         responses[C] = MembersResponse(cluster_id=9)
         await waits(start, "cluster 9 has not admitted this member: it has no leader")
         assert not start.own.founding.members
 
-    run(tmp_path, responses, check)
 
-
-def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> None:
+async def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> None:
     added = [Member(ID=5, peerURLs=[A])]
     responses = {B: MembersResponse(cluster_id=8, members=added), C: MembersResponse(cluster_id=9, members=added)}
 
-    async def check(start: FirstStart) -> None:
+    with first_start(tmp_path, responses) as start:
         start.called_by(Introduction(3, 3, (C,)))
         await waits(start, "different clusters")
 
-    run(tmp_path, responses, check)
-
 
 @pytest.mark.parametrize("evidence", [{"members": [Member(ID=5, name="a", peerURLs=[A])]}, {"seen": [5]}])
-def test_an_added_member_is_taken_over_only_if_it_has_never_started(tmp_path: Path, evidence: dict[str, Any]) -> None:
+async def test_an_added_member_is_taken_over_only_if_it_has_never_started(
+    tmp_path: Path, evidence: dict[str, Any]
+) -> None:
     added: dict[str, Any] = {"cluster_id": 9, "members": [Member(ID=5, peerURLs=[A])]}
     responses = {B: MembersResponse(**added)}
 
-    async def check(start: FirstStart) -> None:
+    with first_start(tmp_path, responses) as start:
         assert (await start._attempt()).identity.member_id == 5
         start.called_by(Introduction(3, 3, (C,)))
         responses[C] = MembersResponse(**(added | evidence))
         await waits(start, "has not admitted")
-
-    run(tmp_path, responses, check)

@@ -35,68 +35,70 @@ class Leader:
         network.dialer.call = AsyncMock(return_value=MembersResponse(newcomer={"member": {"ID": NEW}}))
         self._healing = Healing(replica, network, verified_peers=True)
 
-    def admit(self, name: str, **request: Any) -> None:
+    async def admit(self, name: str, **request: Any) -> None:
         member = Member(ID=NEW, name=name, peerURLs=[f"http://{name}:1"])
-        asyncio.run(self._healing.admit(Newcomer(member=member, **request)))
+        await self._healing.admit(Newcomer(member=member, **request))
 
-    def promotes(self) -> bool:
+    async def promotes(self) -> bool:
         self.connected.add(NEW)
-        asyncio.run(self._healing._promote(NEW))
+        await self._healing._promote(NEW)
         return not self.members.is_learner(NEW)
 
 
 @pytest.mark.parametrize(("voters", "needed"), [(2, 2), (3, 3), (4, 3), (5, 4)])
-def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, needed: int) -> None:
+async def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, needed: int) -> None:
     leader = Leader(voters, connected=needed - 1)
     with pytest.raises(Refused, match=f"unreachable: m{needed}.*coord member remove {needed}"):
-        leader.admit("new", join=True)
+        await leader.admit("new", join=True)
     leader.connected.add(needed)
-    leader.admit("new", join=True)
+    await leader.admit("new", join=True)
     leader.connected.remove(needed)
-    assert not leader.promotes()
+    assert not await leader.promotes()
     leader.connected.add(needed)
-    assert leader.promotes()
+    assert await leader.promotes()
 
 
-def test_a_promotion_counts_the_voters_that_an_earlier_leader_added() -> None:
+async def test_a_promotion_counts_the_voters_that_an_earlier_leader_added() -> None:
     leader = Leader(2, connected=2)
-    leader.admit("new", join=True)
+    await leader.admit("new", join=True)
     leader.replica.wait_linearizable.side_effect = lambda: leader.members.put(Member(ID=3))
-    assert not leader.promotes()
+    assert not await leader.promotes()
 
 
 @pytest.mark.parametrize(("kind", "ready"), [(MembershipChange.PROMOTE, True), (MembershipChange.REMOVE, False)])
-def test_a_learner_is_ready_when_it_is_promoted_but_not_when_it_is_removed(kind: Any, ready: bool) -> None:
+async def test_a_learner_is_ready_when_it_is_promoted_but_not_when_it_is_removed(kind: Any, ready: bool) -> None:
     leader = Leader(3, connected=3)
-    leader.admit("new", join=True)
+    await leader.admit("new", join=True)
     leader.replica.identity.member_id = NEW
 
     async def is_ready() -> bool:
         waiting = asyncio.create_task(wait_for_promotion(leader.replica, Mock()))
         await asyncio.sleep(0)  # it has checked once
-        return waiting.done()
+        done = waiting.done()
+        waiting.cancel()
+        return done
 
-    assert not asyncio.run(is_ready())
+    assert not await is_ready()
     leader.members.change(MembershipChange(kind=kind, member=Member(ID=NEW)))
-    assert asyncio.run(is_ready()) == ready
+    assert await is_ready() == ready
 
 
-def test_a_sole_voter_can_grow() -> None:
+async def test_a_sole_voter_can_grow() -> None:
     leader = Leader(1, connected=1)
-    leader.admit("new", join=True)
-    assert leader.promotes()
+    await leader.admit("new", join=True)
+    assert await leader.promotes()
 
 
 @pytest.mark.parametrize(("voters", "connected"), [(3, 2), (5, 3)])
-def test_a_replacement_needs_only_the_present_quorum(voters: int, connected: int) -> None:
+async def test_a_replacement_needs_only_the_present_quorum(voters: int, connected: int) -> None:
     leader = Leader(voters, connected)
-    leader.admit(f"m{voters}", lost=[voters])
+    await leader.admit(f"m{voters}", lost=[voters])
     assert leader.members.is_removed(voters)
-    assert leader.promotes()
+    assert await leader.promotes()
 
 
-def test_a_member_that_is_still_connected_is_not_replaced() -> None:
+async def test_a_member_that_is_still_connected_is_not_replaced() -> None:
     leader = Leader(3, connected=3)
     with pytest.raises(Refused, match="member 3 is still running"):
-        leader.admit("m3", lost=[3])
+        await leader.admit("m3", lost=[3])
     assert not leader.members.is_removed(3)

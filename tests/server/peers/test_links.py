@@ -31,10 +31,10 @@ def _ignore(*_: Any) -> None:
     pass
 
 
-def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
+async def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
     """grpcio cancels the calls of a closed channel, which must not cancel their callers."""
 
-    async def check(silent: socket.socket) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
         peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
         peers.set_members({3: [f"http://127.0.0.1:{silent.getsockname()[1]}"]})
         question = asyncio.ensure_future(peers.call(3, HASH, HashRequest(), 60))
@@ -45,31 +45,25 @@ def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
         assert refused.value.status == statuses.NO_LEADER
         await peers.stop()
 
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        asyncio.run(check(silent))
 
-
-def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "BUFFER_BYTES", 1 << 20)
     dropped: list[Message] = []
 
-    async def check() -> None:
-        events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
-        peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), events)
-        async with listener() as member:
-            peers.set_members({3: [member.url]})
-            await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
-            for _ in range(30):  # the member cannot read here, because it runs on this loop
-                peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
-            peers.send([Message(Kind.HEARTBEAT, 3, 2)])
-            assert {message.kind for message in dropped} == {Kind.APP}
-            await until(lambda: member.kinds == {Kind.APP, Kind.HEARTBEAT})
-            await peers.stop()
-
-    asyncio.run(check())
+    events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
+    peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), events)
+    async with listener() as member:
+        peers.set_members({3: [member.url]})
+        await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
+        for _ in range(30):  # the member cannot read here, because it runs on this loop
+            peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
+        peers.send([Message(Kind.HEARTBEAT, 3, 2)])
+        assert {message.kind for message in dropped} == {Kind.APP}
+        await until(lambda: member.kinds == {Kind.APP, Kind.HEARTBEAT})
+        await peers.stop()
 
 
-def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that reconnects late is deposed, although the outage was shorter than the election timeout."""
     delays: list[float] = []
 
@@ -78,26 +72,21 @@ def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch: pyte
         if sum(delays) > 10:
             raise asyncio.CancelledError
 
-    async def check() -> None:
-        urls = ["http://127.0.0.1:1"]
-        certificates = Certificates(Security())
-        await asyncio.wait((connections.OutgoingConnection(urls, "/", certificates, tuple, _ignore, _ignore)._task,))
-
     monkeypatch.setattr(asyncio, "sleep", sleep)
     monkeypatch.setattr(connections.OutgoingConnection, "_connect", AsyncMock(side_effect=ConnectionRefusedError))
-    asyncio.run(check())
+    urls = ["http://127.0.0.1:1"]
+    certificates = Certificates(Security())
+    connection = connections.OutgoingConnection(urls, "/", certificates, tuple, _ignore, _ignore)
+    await asyncio.wait([connection._task])
     assert all(delay < 0.13 for delay, retry in zip(delays, accumulate(delays), strict=True) if retry - delay < 0.9)
     assert delays[-1] == 0.5
 
 
-def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "PING_SECONDS", 0.01)
 
-    async def check() -> None:
-        peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
-        async with listener() as first, listener() as second:
-            peers.set_members({3: [first.url, second.url]})
-            await until(lambda: first.calls and second.calls)
-            await peers.stop()
-
-    asyncio.run(check())
+    peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
+    async with listener() as first, listener() as second:
+        peers.set_members({3: [first.url, second.url]})
+        await until(lambda: first.calls and second.calls)
+        await peers.stop()

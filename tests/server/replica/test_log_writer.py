@@ -11,21 +11,18 @@ from tests.server.storage.wal_tools import entry, new_log, open_log
 from tests.support.faulty_files import LossyFiles
 
 
-def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path) -> None:
+async def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path) -> None:
     files = LossyFiles()
     metrics = Metrics()
     failures: list[BaseException] = []
+    worker = WorkerThread(asyncio.get_running_loop(), "test")
+    writer = WalWriter(new_log(files, tmp_path), worker, metrics, failures.append)
+    assert not writer.persist(Ready(HardState(1, 1, 0), [entry(1), entry(2)], must_sync=True), lambda: None)
+    assert writer.persist(Ready(HardState(1, 1, 1)), lambda: None)
+    assert writer.persist(Ready(HardState(1, 1, 2)), lambda: None)
+    assert not writer.persist(Ready(None, [entry(3)], must_sync=True), lambda: None)
+    await writer.close()
 
-    async def write() -> None:
-        worker = WorkerThread(asyncio.get_running_loop(), "test")
-        writer = WalWriter(new_log(files, tmp_path), worker, metrics, failures.append)
-        assert not writer.persist(Ready(HardState(1, 1, 0), [entry(1), entry(2)], must_sync=True), lambda: None)
-        assert writer.persist(Ready(HardState(1, 1, 1)), lambda: None)
-        assert writer.persist(Ready(HardState(1, 1, 2)), lambda: None)
-        assert not writer.persist(Ready(None, [entry(3)], must_sync=True), lambda: None)
-        await writer.close()
-
-    asyncio.run(write())
     assert failures == []
     assert metrics.fsync_seconds.count == 2
     assert open_log(files.crash(), tmp_path)[1].hard_state == HardState(1, 1, 2)

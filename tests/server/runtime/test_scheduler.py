@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
@@ -16,10 +16,6 @@ from coord.server.runtime.scheduler import APPLY, Scheduler
 from coord.server.runtime.steps import STEP, WAIT, Steps
 
 
-def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
-    return lambda: asyncio.run(test())
-
-
 def work(name: str, taken: list[str], costs: Iterable[int] = (STEP, STEP)) -> Steps[str]:
     for cost in costs:
         taken.append(name)
@@ -29,7 +25,6 @@ def work(name: str, taken: list[str], costs: Iterable[int] = (STEP, STEP)) -> St
     return name
 
 
-@on_loop
 async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
     scheduler = Scheduler(asyncio.get_running_loop())
     results: list[Any] = [scheduler.run(work("read", [], [STEP // 2])) for _ in range(50)]
@@ -41,7 +36,6 @@ async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
     assert max(b - a for a, b in pairwise(spent)) <= scheduler.budget + scheduler.largest_step < 3 * STEP
 
 
-@on_loop
 async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
     scheduler = Scheduler(asyncio.get_running_loop())
     taken = list[str]()
@@ -54,7 +48,6 @@ async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
         await scheduler.start(work("refused", taken))
 
 
-@on_loop
 async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
     scheduler = Scheduler(asyncio.get_running_loop())
     taken = list[str]()

@@ -20,12 +20,11 @@ from coord._wire.rpc_pb2 import Member
 from coord.errors import CallTimeout, Unavailable
 from coord.server.config.server_config import ServerConfig
 from coord.server.run.embedded import EmbeddedServer
-from coord.server.server import Server
 from coord.server.snapshot import backup as backups
 from coord.server.snapshot.backup_file import open_backup, read_status, tree_parts
 from coord.server.snapshot.restore import restore
 from coord.server.state.entry_pb2 import MembershipChange
-from tests.server.cluster import put, run
+from tests.server.cluster import put, three_members
 from tests.server.waiting import until as eventually
 from tests.support.servers import Port
 from tests.support.waiting import until
@@ -139,10 +138,11 @@ def revision_of(path: Path) -> int:
         return read_status(database).revision
 
 
-def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Path) -> None:
+async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Path) -> None:
     file = tmp_path / "saved"
 
-    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+    options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms"]
+    async with three_members(tmp_path, options=options) as (leader, follower, _):
         scheduled = follower._backups
         assert scheduled is not None
         async with coord.aio.connect([*follower.urls, *leader.urls]) as client:
@@ -158,15 +158,12 @@ def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Pat
                 await client.maintenance.snapshot(file, timeout=30)
                 assert revision_of(file) == 2
 
-    run(tmp_path, scenario, options=[f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms"])
 
-
-def test_the_backups_of_a_removed_member_are_rotated_out(tmp_path: Path) -> None:
-    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+async def test_the_backups_of_a_removed_member_are_rotated_out(tmp_path: Path) -> None:
+    options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms", "--backup-keep=2"]
+    async with three_members(tmp_path, options=options) as (leader, _, other):
         removed = other.member.identity.member_id
         await eventually(lambda: list(tmp_path.glob(f"backups/{removed:x}-*.db")))
         change = MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=removed))
         await leader.member.replica.propose_change(change)
         await eventually(lambda: not list(tmp_path.glob(f"backups/{removed:x}-*.db")))
-
-    run(tmp_path, scenario, options=[f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms", "--backup-keep=2"])

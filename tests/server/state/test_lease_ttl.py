@@ -16,7 +16,7 @@ from tests.server.state.machine import Machine
 from tests.server.transport.fakes import FakeCall
 
 
-def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseGrantRequest]:
+async def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseGrantRequest]:
     """Return the TTL in the response to a request for `ttl`, and the command that is replicated."""
     proposed: list[dict[str, Any]] = []
 
@@ -24,25 +24,23 @@ def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseG
         proposed.append(body)
         return False
 
-    async def main() -> int:
+    async with asyncio.timeout(20):
         member = open_member(config, asyncio.get_running_loop(), memory=True)
         await member.start()
         member.replica.admission.over_quota = look
         try:
             api = LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS)
             answer = await api.grant(Context(FakeCall()), pb.LeaseGrantRequest(ID=7, TTL=ttl))
-            return int(answer.TTL)
         finally:
             await member.stop()
 
-    reported = asyncio.run(asyncio.wait_for(main(), 20))
-    return reported, next(body["lease_grant"] for body in proposed if "lease_grant" in body)
+    return int(answer.TTL), next(body["lease_grant"] for body in proposed if "lease_grant" in body)
 
 
 @pytest.mark.parametrize(("asked", "reported"), [(-5, 8), (2, 8), (8, 8), (60, 60)])
-def test_the_minimum_ttl_of_the_asked_member_holds_on_all_members(asked: int, reported: int) -> None:
+async def test_the_minimum_ttl_of_the_asked_member_holds_on_all_members(asked: int, reported: int) -> None:
     slow = ServerConfig(heartbeat_interval_ms=500, election_timeout_ms=5000)
-    answer, command = granted_and_proposed(slow, asked)
+    answer, command = await granted_and_proposed(slow, asked)
     assert answer == reported
     other = Machine()
     other.apply(lease_grant=command)

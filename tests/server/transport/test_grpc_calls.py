@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Generator
 from random import Random
 from typing import Any
 
@@ -27,7 +27,6 @@ from tests.server.transport.grpc_client import LIMIT, Bench, message
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v")
 ANSWER = rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(revision=7))
 EVENT = rpc_pb2.WatchResponse(created=True)
-Play = Callable[["Bench"], Coroutine[Any, Any, None]]
 
 
 @pytest.fixture(autouse=True)
@@ -36,101 +35,84 @@ def _no_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "_SLICE_S", 60.0)
 
 
-def play(method: Any, handler: Any, what: Play, **network: Any) -> None:
-    async def main() -> None:
-        await what(Bench(method, handler, **network))
-
-    asyncio.run(main())
-
-
 # Unary calls
 
 
-def test_a_handler_sees_metadata_and_deadline() -> None:
+async def test_a_handler_sees_metadata_and_deadline() -> None:
     seen: list[Context] = []
 
     def handler(ctx: Context, request: Any) -> Any:
         seen.append(ctx)
         return ANSWER
 
-    async def what(bench: Bench) -> None:
-        bench.call(PUT, ("token", "abc"), ("token", "ignored"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
-        (ctx,) = seen
-        assert ctx.metadata == {"token": "abc", "trace-bin": b"\0\1", "content-type": "application/grpc"}
-        assert ctx.peer == "ipv4:127.0.0.1:40000"
-        assert ctx.remaining is not None
-        assert 0 < ctx.remaining <= 0.5
-        assert ctx.common_name == ""
-
-    play(methods.KV_PUT, handler, what)
+    bench = Bench(methods.KV_PUT, handler)
+    bench.call(PUT, ("token", "abc"), ("token", "ignored"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
+    (ctx,) = seen
+    assert ctx.metadata == {"token": "abc", "trace-bin": b"\0\1", "content-type": "application/grpc"}
+    assert ctx.peer == "ipv4:127.0.0.1:40000"
+    assert ctx.remaining is not None
+    assert 0 < ctx.remaining <= 0.5
+    assert ctx.common_name == ""
 
 
-def test_a_refusal_returns_its_code_and_text() -> None:
+async def test_a_refusal_returns_its_code_and_text() -> None:
     status = Status(statuses.NOT_FOUND, "nothing: 100 % of Grüße\n")
 
     def handler(ctx: Context, request: Any) -> Any:
         raise Refused(status)
 
-    async def what(bench: Bench) -> None:
-        code, text = bench.status(bench.call(PUT)) or (0, "")
-        assert code == statuses.NOT_FOUND
-        assert text == "nothing: 100 %25 of Gr%C3%BC%C3%9Fe%0A"
-        assert bench.codes == {statuses.NOT_FOUND: 1}
-        assert bench.broken == []
-
-    play(methods.KV_PUT, handler, what)
+    bench = Bench(methods.KV_PUT, handler)
+    code, text = bench.status(bench.call(PUT)) or (0, "")
+    assert code == statuses.NOT_FOUND
+    assert text == "nothing: 100 %25 of Gr%C3%BC%C3%9Fe%0A"
+    assert bench.codes == {statuses.NOT_FOUND: 1}
+    assert bench.broken == []
 
 
-def test_a_failed_handler_is_reported_without_details_to_the_client() -> None:
+async def test_a_failed_handler_is_reported_without_details_to_the_client() -> None:
     def handler(ctx: Context, request: Any) -> Any:
         raise ValueError("secret")
 
-    async def what(bench: Bench) -> None:
-        code, text = bench.status(bench.call(PUT)) or (0, "")
-        assert code == statuses.INTERNAL
-        assert "secret" not in text
-        assert [str(error) for error in bench.broken] == ["secret"]
-
-    play(methods.KV_PUT, handler, what)
+    bench = Bench(methods.KV_PUT, handler)
+    code, text = bench.status(bench.call(PUT)) or (0, "")
+    assert code == statuses.INTERNAL
+    assert "secret" not in text
+    assert [str(error) for error in bench.broken] == ["secret"]
 
 
-def test_a_response_in_parts_is_one_message() -> None:
+async def test_a_response_in_parts_is_one_message() -> None:
     raw = ANSWER.SerializeToString()
     pending: Pending[Any] = Pending()
 
-    async def what(bench: Bench) -> None:
-        call = bench.call(PUT)
-        pending.resolve([raw[:3], b"", raw[3:]])
-        bench.exchange()
-        assert bench.answers(call, rpc_pb2.PutResponse) == [ANSWER]
-        assert bench.status(call) == (0, "")
-        assert bench.codes == {0: 1}
-
-    play(methods.KV_PUT, lambda ctx, request: pending, what)
+    bench = Bench(methods.KV_PUT, lambda ctx, request: pending)
+    call = bench.call(PUT)
+    pending.resolve([raw[:3], b"", raw[3:]])
+    bench.exchange()
+    assert bench.answers(call, rpc_pb2.PutResponse) == [ANSWER]
+    assert bench.status(call) == (0, "")
+    assert bench.codes == {0: 1}
 
 
 @pytest.mark.parametrize("method", [methods.KV_PUT, methods.WATCH])
-def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
+async def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
     """grpcio cancels calls to a removed member. Without a response, the client would wait forever."""
     pending: Pending[Any] = Pending()
 
     async def stream(ctx: Context, stream: CallStream) -> None:
         await pending
 
-    async def what(bench: Bench) -> None:
-        call = bench.call(PUT)
-        await bench.turn()
-        pending.fail(asyncio.CancelledError())
-        await bench.turn()
-        code, _ = bench.status(call) or (0, "")
-        assert code == statuses.INTERNAL
-        assert len(bench.broken) == 1
-
-    play(method, stream if method is methods.WATCH else lambda ctx, request: pending, what)
+    bench = Bench(method, stream if method is methods.WATCH else lambda ctx, request: pending)
+    call = bench.call(PUT)
+    await bench.turn()
+    pending.fail(asyncio.CancelledError())
+    await bench.turn()
+    code, _ = bench.status(call) or (0, "")
+    assert code == statuses.INTERNAL
+    assert len(bench.broken) == 1
 
 
 @pytest.mark.parametrize("how", ["reset", "gone"])
-def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
+async def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
     given_up: list[str] = []
 
     def work() -> Generator[int, None, None]:
@@ -140,40 +122,34 @@ def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
         finally:
             given_up.append("yes")
 
-    async def what(bench: Bench) -> None:
-        call = bench.call(PUT)
-        await bench.turn()
-        if how == "reset":
-            bench.h2.reset_stream(call, 8)
-            bench.exchange()
-        else:
-            bench.connection.connection_lost(None)
-        assert given_up == ["yes"]
-        assert bench.codes == {statuses.CANCELLED: 1}
-
-    play(methods.KV_PUT, lambda ctx, request: Scheduler(asyncio.get_running_loop()).start(work()), what)
-
-
-def test_a_request_that_is_too_large_is_refused_before_it_is_complete() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.open(bench.headers())
-        bench.h2.send_data(call, message(b"x" * 5000)[:100])
+    bench = Bench(methods.KV_PUT, lambda ctx, request: Scheduler(asyncio.get_running_loop()).start(work()))
+    call = bench.call(PUT)
+    await bench.turn()
+    if how == "reset":
+        bench.h2.reset_stream(call, 8)
         bench.exchange()
-        code, text = bench.status(call) or (0, "")
-        assert code == statuses.RESOURCE_EXHAUSTED
-        assert text == "grpc: received message larger than max (5000 vs. 1000)"
+    else:
+        bench.connection.connection_lost(None)
+    assert given_up == ["yes"]
+    assert bench.codes == {statuses.CANCELLED: 1}
 
-    play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
+
+async def test_a_request_that_is_too_large_is_refused_before_it_is_complete() -> None:
+    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
+    call = bench.open(bench.headers())
+    bench.h2.send_data(call, message(b"x" * 5000)[:100])
+    bench.exchange()
+    code, text = bench.status(call) or (0, "")
+    assert code == statuses.RESOURCE_EXHAUSTED
+    assert text == "grpc: received message larger than max (5000 vs. 1000)"
 
 
-def test_data_after_the_request_is_refused() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.open(bench.headers())
-        bench.h2.send_data(call, message(PUT) + b"x")
-        bench.exchange()
-        assert bench.status(call) == (statuses.INTERNAL, "a unary request must be exactly one message")
-
-    play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
+async def test_data_after_the_request_is_refused() -> None:
+    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
+    call = bench.open(bench.headers())
+    bench.h2.send_data(call, message(PUT) + b"x")
+    bench.exchange()
+    assert bench.status(call) == (statuses.INTERNAL, "a unary request must be exactly one message")
 
 
 @pytest.mark.parametrize(
@@ -186,13 +162,11 @@ def test_data_after_the_request_is_refused() -> None:
         (message(b"\x0a\xff"), "invalid PutRequest"),
     ],
 )
-def test_invalid_requests(body: bytes, text: str) -> None:
-    async def what(bench: Bench) -> None:
-        code, reported = bench.status(bench.ask(body, bench.headers())) or (0, "")
-        assert code == statuses.INTERNAL
-        assert text in reported
-
-    play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
+async def test_invalid_requests(body: bytes, text: str) -> None:
+    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
+    code, reported = bench.status(bench.ask(body, bench.headers())) or (0, "")
+    assert code == statuses.INTERNAL
+    assert text in reported
 
 
 @pytest.mark.parametrize(
@@ -206,17 +180,15 @@ def test_invalid_requests(body: bytes, text: str) -> None:
         ("trace-bin", "%", statuses.INTERNAL, "200"),
     ],
 )
-def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> None:
-    async def what(bench: Bench) -> None:
-        headers = [each for each in bench.headers() if each[0] != name]
-        at = 0 if name.startswith(":") else len(headers)
-        headers.insert(at, (name, value))
-        (response,) = bench.of(bench.ask(message(PUT), headers), h2.events.ResponseReceived)
-        found = dict(response.headers)
-        assert found[":status"] == http_status
-        assert found["grpc-status"] == str(code)
-
-    play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
+async def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> None:
+    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
+    headers = [each for each in bench.headers() if each[0] != name]
+    at = 0 if name.startswith(":") else len(headers)
+    headers.insert(at, (name, value))
+    (response,) = bench.of(bench.ask(message(PUT), headers), h2.events.ResponseReceived)
+    found = dict(response.headers)
+    assert found[":status"] == http_status
+    assert found["grpc-status"] == str(code)
 
 
 # Streams
@@ -231,19 +203,17 @@ def watch(number: int) -> rpc_pb2.WatchRequest:
     return rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(watch_id=number))
 
 
-def test_a_stream_has_messages_in_both_directions() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin(watch(1), watch(2))
-        await bench.turn()
-        bench.h2.send_data(call, message(watch(3))[:4])
-        await bench.turn()
-        bench.h2.send_data(call, message(watch(3))[4:], end_stream=True)
-        await bench.turn()
-        assert [each.watch_id for each in bench.answers(call, rpc_pb2.WatchResponse)] == [1, 2, 3]
-        assert bench.status(call) == (0, "")
-        assert not bench.connection.streams
-
-    play(methods.WATCH, _echo, what)
+async def test_a_stream_has_messages_in_both_directions() -> None:
+    bench = Bench(methods.WATCH, _echo)
+    call = bench.begin(watch(1), watch(2))
+    await bench.turn()
+    bench.h2.send_data(call, message(watch(3))[:4])
+    await bench.turn()
+    bench.h2.send_data(call, message(watch(3))[4:], end_stream=True)
+    await bench.turn()
+    assert [each.watch_id for each in bench.answers(call, rpc_pb2.WatchResponse)] == [1, 2, 3]
+    assert bench.status(call) == (0, "")
+    assert not bench.connection.streams
 
 
 async def _two_answers(ctx: Context, stream: CallStream) -> None:
@@ -253,25 +223,23 @@ async def _two_answers(ctx: Context, stream: CallStream) -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["room", "request"])
-def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -> None:
-    async def what(bench: Bench) -> None:
-        if waits_for == "room":
-            bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 3})
-        call = bench.begin()
+async def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -> None:
+    bench = Bench(methods.WATCH, _two_answers)
+    if waits_for == "room":
+        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 3})
+    call = bench.begin()
+    await bench.turn()
+    bench.table.end_streams(statuses.STOPPED)
+    await bench.turn()
+    if waits_for == "room":
+        assert bench.status(call) is None
+        bench.h2.increment_flow_control_window(1000, call)
         await bench.turn()
-        bench.table.end_streams(statuses.STOPPED)
-        await bench.turn()
-        if waits_for == "room":
-            assert bench.status(call) is None
-            bench.h2.increment_flow_control_window(1000, call)
-            await bench.turn()
-        assert bench.answers(call, rpc_pb2.WatchResponse) == [EVENT]
-        assert bench.status(call) == tuple(statuses.STOPPED)
-
-    play(methods.WATCH, _two_answers, what)
+    assert bench.answers(call, rpc_pb2.WatchResponse) == [EVENT]
+    assert bench.status(call) == tuple(statuses.STOPPED)
 
 
-def test_a_handler_waits_for_the_flow_control_window() -> None:
+async def test_a_handler_waits_for_the_flow_control_window() -> None:
     sent: list[int] = []
 
     async def handler(ctx: Context, stream: CallStream) -> None:
@@ -279,38 +247,34 @@ def test_a_handler_waits_for_the_flow_control_window() -> None:
             await stream.send(rpc_pb2.WatchResponse(watch_id=number + 1))
             sent.append(number)
 
-    async def what(bench: Bench) -> None:
-        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 16})
-        call = bench.begin()
-        await bench.turn()
-        assert sent == [0, 1]
-        bench.h2.increment_flow_control_window(1000, call)
-        await bench.turn(20)
-        assert len(bench.answers(call, rpc_pb2.WatchResponse)) == 10
-        assert bench.status(call) == (0, "")
-
-    play(methods.WATCH, handler, what)
+    bench = Bench(methods.WATCH, handler)
+    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 16})
+    call = bench.begin()
+    await bench.turn()
+    assert sent == [0, 1]
+    bench.h2.increment_flow_control_window(1000, call)
+    await bench.turn(20)
+    assert len(bench.answers(call, rpc_pb2.WatchResponse)) == 10
+    assert bench.status(call) == (0, "")
 
 
-def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
+async def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
     """The client can send as much as the initial window allows, and no more."""
 
     async def handler(ctx: Context, stream: CallStream) -> None:
         await asyncio.Event().wait()
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin()
-        body = message(b"x" * 900) * 10
-        while bench.h2.local_flow_control_window(call) > len(body):
-            bench.h2.send_data(call, body)
-            bench.exchange()
-        await bench.turn()
-        assert bench.h2.local_flow_control_window(call) < len(body)
-
-    play(methods.WATCH, handler, what)
+    bench = Bench(methods.WATCH, handler)
+    call = bench.begin()
+    body = message(b"x" * 900) * 10
+    while bench.h2.local_flow_control_window(call) > len(body):
+        bench.h2.send_data(call, body)
+        bench.exchange()
+    await bench.turn()
+    assert bench.h2.local_flow_control_window(call) < len(body)
 
 
-def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
+async def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
     ended: list[str] = []
 
     async def handler(ctx: Context, stream: CallStream) -> None:
@@ -322,110 +286,96 @@ def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
                 await stream.send(EVENT)
             raise
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin()
+    bench = Bench(methods.WATCH, handler)
+    call = bench.begin()
+    await bench.turn()
+    bench.h2.reset_stream(call, 8)
+    await bench.turn()
+    assert ended == ["cancelled"]
+    assert bench.codes == {statuses.CANCELLED: 1}
+
+
+async def test_a_stream_ends_at_its_deadline() -> None:
+    bench = Bench(methods.WATCH, _echo)
+    call = bench.begin(more=[("grpc-timeout", "1n")])
+    while bench.status(call) is None:
         await bench.turn()
-        bench.h2.reset_stream(call, 8)
-        await bench.turn()
-        assert ended == ["cancelled"]
-        assert bench.codes == {statuses.CANCELLED: 1}
-
-    play(methods.WATCH, handler, what)
+    assert bench.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
-def test_a_stream_ends_at_its_deadline() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin(more=[("grpc-timeout", "1n")])
-        while bench.status(call) is None:
-            await bench.turn()
-        assert bench.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
-
-    play(methods.WATCH, _echo, what)
-
-
-def test_a_stream_whose_deadline_passes_before_it_begins_is_answered() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin(more=[("grpc-timeout", "1S")])
-        stream = bench.connection.streams[call]
-        assert isinstance(stream, StreamCall)
-        stream._cancel()  # as its timer does, which uvloop runs before new tasks
-        await bench.turn()
-        assert bench.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
-
-    play(methods.WATCH, _echo, what)
+async def test_a_stream_whose_deadline_passes_before_it_begins_is_answered() -> None:
+    bench = Bench(methods.WATCH, _echo)
+    call = bench.begin(more=[("grpc-timeout", "1S")])
+    stream = bench.connection.streams[call]
+    assert isinstance(stream, StreamCall)
+    stream._cancel()  # as its timer does, which uvloop runs before new tasks
+    await bench.turn()
+    assert bench.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
-def test_a_stream_request_that_is_too_large() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin(watch(1), b"x" * 5000)
-        await bench.turn()
-        assert len(bench.answers(call, rpc_pb2.WatchResponse)) == 1
-        found = bench.status(call)
-        assert found is not None
-        assert found[0] == statuses.RESOURCE_EXHAUSTED
-
-    play(methods.WATCH, _echo, what)
+async def test_a_stream_request_that_is_too_large() -> None:
+    bench = Bench(methods.WATCH, _echo)
+    call = bench.begin(watch(1), b"x" * 5000)
+    await bench.turn()
+    assert len(bench.answers(call, rpc_pb2.WatchResponse)) == 1
+    found = bench.status(call)
+    assert found is not None
+    assert found[0] == statuses.RESOURCE_EXHAUSTED
 
 
-def test_a_server_stream_needs_a_request() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.ask(b"", bench.headers())
-        await bench.turn()
-        assert bench.status(call) == (statuses.INTERNAL, "the last request is incomplete")
-
-    play(methods.KV_RANGE_STREAM, _echo, what)
+async def test_a_server_stream_needs_a_request() -> None:
+    bench = Bench(methods.KV_RANGE_STREAM, _echo)
+    call = bench.ask(b"", bench.headers())
+    await bench.turn()
+    assert bench.status(call) == (statuses.INTERNAL, "the last request is incomplete")
 
 
-def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("coord.server.transport.grpc_calls._BUFFERED_BYTES", 1000)
     monkeypatch.setattr("coord.server.transport.grpc_calls._SMALL_BUFFER_BYTES", 100)
     large = message(rpc_pb2.PutRequest(key=b"k" * 900))
 
-    async def what(bench: Bench) -> None:
-        first, second, executed, small, newest = calls = [bench.begin() for _ in range(5)]
-        for call in calls:
-            bench.h2.send_data(call, large[:50] if call == small else large[:-1])
-        bench.h2.send_data(executed, large[-1:], end_stream=True)
-        await bench.turn()
-        assert [bench.status(call) for call in (first, second, executed, small)] == [None] * 4
-        assert bench.status(newest) == tuple(statuses.TOO_MANY_REQUESTS)
-
-    play(methods.KV_PUT, lambda ctx, request: Pending(), what)
+    bench = Bench(methods.KV_PUT, lambda ctx, request: Pending())
+    first, second, executed, small, newest = calls = [bench.begin() for _ in range(5)]
+    for call in calls:
+        bench.h2.send_data(call, large[:50] if call == small else large[:-1])
+    bench.h2.send_data(executed, large[-1:], end_stream=True)
+    await bench.turn()
+    assert [bench.status(call) for call in (first, second, executed, small)] == [None] * 4
+    assert bench.status(newest) == tuple(statuses.TOO_MANY_REQUESTS)
 
 
-def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_to_read(
+async def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_to_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 1000)
     applied: Pending[bytes] = Pending()
 
-    async def what(bench: Bench) -> None:
-        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-        calls = [bench.call(PUT) for _ in range(3)]
-        applied.resolve(bytes(5000))
-        await bench.turn()
-        assert [bench.status(call) for call in calls] == [None, None, tuple(_TOO_SLOW)]
-
-    play(methods.KV_PUT, lambda ctx, request: applied, what)
+    bench = Bench(methods.KV_PUT, lambda ctx, request: applied)
+    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    calls = [bench.call(PUT) for _ in range(3)]
+    applied.resolve(bytes(5000))
+    await bench.turn()
+    assert [bench.status(call) for call in calls] == [None, None, tuple(_TOO_SLOW)]
 
 
-def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
 
-    async def what(bench: Bench) -> None:
-        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-        first = bench.begin()
-        second = bench.begin()
-        await bench.turn()
-        assert bench.status(first) is None
-        assert bench.status(second) == tuple(_TOO_SLOW)
-        bench.h2.reset_stream(first)
-        third = bench.begin()
-        await bench.turn()
-        assert bench.status(third) is None
-
-    play(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000), what)
+    bench = Bench(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000))
+    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    first = bench.begin()
+    second = bench.begin()
+    await bench.turn()
+    assert bench.status(first) is None
+    assert bench.status(second) == tuple(_TOO_SLOW)
+    bench.h2.reset_stream(first)
+    third = bench.begin()
+    await bench.turn()
+    assert bench.status(third) is None
 
 
 def alive(kind: type[Any]) -> list[int]:
@@ -434,24 +384,22 @@ def alive(kind: type[Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("begins", [False, True])
-def test_a_cancelled_stream_has_no_reference_cycles(begins: bool) -> None:
+async def test_a_cancelled_stream_has_no_reference_cycles(begins: bool) -> None:
     """Otherwise the timer of a stream that was cancelled before it began would keep it in memory until its deadline."""
 
-    async def what(bench: Bench) -> None:
-        gc.collect()
-        gc.disable()
-        try:
-            call = bench.begin(more=[("grpc-timeout", "99999999H")])
-            assert len(alive(StreamCall)) == 1
-            if begins:
-                await bench.turn()
-            bench.h2.reset_stream(call)
+    bench = Bench(methods.WATCH, _echo)
+    gc.collect()
+    gc.disable()
+    try:
+        call = bench.begin(more=[("grpc-timeout", "99999999H")])
+        assert len(alive(StreamCall)) == 1
+        if begins:
             await bench.turn()
-            assert not alive(StreamCall)
-        finally:
-            gc.enable()
-
-    play(methods.WATCH, _echo, what)
+        bench.h2.reset_stream(call)
+        await bench.turn()
+        assert not alive(StreamCall)
+    finally:
+        gc.enable()
 
 
 # Batched calls
@@ -469,44 +417,38 @@ def _renewed_ids(bench: Bench, call: int) -> list[int]:
     return [each.ID for each in bench.answers(call, rpc_pb2.LeaseKeepAliveResponse)]
 
 
-def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.call(_renewal(1))
-        assert _renewed_ids(bench, call) == [1]
-        await bench.turn()
-        assert bench.status(call) == (statuses.OK, "")
-        assert bench.codes == {statuses.OK: 1}
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+async def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = bench.call(_renewal(1))
+    assert _renewed_ids(bench, call) == [1]
+    await bench.turn()
+    assert bench.status(call) == (statuses.OK, "")
+    assert bench.codes == {statuses.OK: 1}
 
 
 @pytest.mark.parametrize("same_call", [True, False])
-def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin(_renewal(1))
-        other = bench.begin()
-        bench.h2.end_stream(call)
-        bench.h2.reset_stream(call if same_call else other, frames.CANCEL)
-        last = bench.call(_renewal(2))
-        assert bench.codes == {statuses.CANCELLED: 1, statuses.OK: 1 if same_call else 2}
-        assert _renewed_ids(bench, last) == [2]
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+async def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = bench.begin(_renewal(1))
+    other = bench.begin()
+    bench.h2.end_stream(call)
+    bench.h2.reset_stream(call if same_call else other, frames.CANCEL)
+    last = bench.call(_renewal(2))
+    assert bench.codes == {statuses.CANCELLED: 1, statuses.OK: 1 if same_call else 2}
+    assert _renewed_ids(bench, last) == [2]
 
 
-def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin()
-        bench.h2.send_data(call, message(_renewal(1)), end_stream=True)
-        bench.h2.reset_stream(call, frames.CANCEL)
-        bench.exchange()
-        assert bench.codes == {statuses.OK: 1}
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+async def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() -> None:
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = bench.begin()
+    bench.h2.send_data(call, message(_renewal(1)), end_stream=True)
+    bench.h2.reset_stream(call, frames.CANCEL)
+    bench.exchange()
+    assert bench.codes == {statuses.OK: 1}
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed: int) -> None:
+async def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed: int) -> None:
     random = Random(seed)
     delayed = deque[Callable[[], None]]()
 
@@ -519,26 +461,24 @@ def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed:
         delayed.append(lambda: later.resolve(responses))
         return later
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin()
-        leases = list(range(1, 100))
-        data = b"".join(message(_renewal(each)) for each in leases)
-        size = len(message(_renewal(1)))
-        while data or len(_renewed_ids(bench, call)) < len(leases):
-            at = random.choice((0, 1, size, size, size, size, 3 * size, len(data) % size))
-            bench.h2.send_data(call, data[:at])
-            data = data[at:]
-            bench.exchange()
-            if delayed and random.random() < 0.8:
-                delayed.pop()()
-            await bench.turn(random.randrange(3))
-            assert not bench.broken
-        assert _renewed_ids(bench, call) == leases
-
-    play(methods.LEASE_KEEP_ALIVE, handler, what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
+    call = bench.begin()
+    leases = list(range(1, 100))
+    data = b"".join(message(_renewal(each)) for each in leases)
+    size = len(message(_renewal(1)))
+    while data or len(_renewed_ids(bench, call)) < len(leases):
+        at = random.choice((0, 1, size, size, size, size, 3 * size, len(data) % size))
+        bench.h2.send_data(call, data[:at])
+        data = data[at:]
+        bench.exchange()
+        if delayed and random.random() < 0.8:
+            delayed.pop()()
+        await bench.turn(random.randrange(3))
+        assert not bench.broken
+    assert _renewed_ids(bench, call) == leases
 
 
-def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
+async def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
     first: Pending[list[bytes]] = Pending()
     batches: list[list[int]] = []
 
@@ -546,78 +486,68 @@ def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
         batches.append([each.ID for each in requests])
         return _renewed(requests[:2]) if first.done else first
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin(*map(_renewal, (1, 2, 3, 4)))
-        first.resolve(_renewed([_renewal(1)]))
-        await bench.turn()
-        assert batches == [[1], [2, 3, 4], [4]]
-        assert _renewed_ids(bench, call) == [1, 2, 3, 4]
-
-    play(methods.LEASE_KEEP_ALIVE, handler, what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
+    call = bench.begin(*map(_renewal, (1, 2, 3, 4)))
+    first.resolve(_renewed([_renewal(1)]))
+    await bench.turn()
+    assert batches == [[1], [2, 3, 4], [4]]
+    assert _renewed_ids(bench, call) == [1, 2, 3, 4]
 
 
-def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
+async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
     first: Pending[list[bytes]] = Pending()
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin(_renewal(1), _renewal(2))
-        stream = bench.connection.streams[call]
-        assert isinstance(stream, BatchedCall)
-        stream.refuse(statuses.TOO_MANY_REQUESTS)
-        first.resolve(_renewed([_renewal(1)]))
-        bench.h2.send_data(call, message(_renewal(3)))
-        bench.exchange()
-        await bench.turn()
-        assert _renewed_ids(bench, call) == [1]
-        assert bench.codes == {statuses.TOO_MANY_REQUESTS.code: 1}
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first, what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first)
+    call = bench.begin(_renewal(1), _renewal(2))
+    stream = bench.connection.streams[call]
+    assert isinstance(stream, BatchedCall)
+    stream.refuse(statuses.TOO_MANY_REQUESTS)
+    first.resolve(_renewed([_renewal(1)]))
+    bench.h2.send_data(call, message(_renewal(3)))
+    bench.exchange()
+    await bench.turn()
+    assert _renewed_ids(bench, call) == [1]
+    assert bench.codes == {statuses.TOO_MANY_REQUESTS.code: 1}
 
 
-def test_requests_wait_while_a_response_is_unsent() -> None:
-    async def what(bench: Bench) -> None:
-        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-        call = bench.begin(*map(_renewal, (1, 2, 3)))
-        bench.h2.increment_flow_control_window(1000, call)
-        await bench.turn()
-        assert _renewed_ids(bench, call) == [1, 2, 3]
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+async def test_requests_wait_while_a_response_is_unsent() -> None:
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    call = bench.begin(*map(_renewal, (1, 2, 3)))
+    bench.h2.increment_flow_control_window(1000, call)
+    await bench.turn()
+    assert _renewed_ids(bench, call) == [1, 2, 3]
 
 
-def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_calls, "_BATCH_REQUESTS", 1)
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin()
-        request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
-        for _ in range(STREAM_WINDOW // len(request) + 1):
-            bench.h2.send_data(call, request)  # raises an exception if the window is closed
-            bench.exchange()
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = bench.begin()
+    request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+    for _ in range(STREAM_WINDOW // len(request) + 1):
+        bench.h2.send_data(call, request)  # raises an exception if the window is closed
+        bench.exchange()
 
 
-def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
+async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
     batches: list[Pending[list[bytes]]] = []
 
     def handler(ctx: Context, requests: list[Any]) -> Any:
         batches.append(Pending())
         return batches[-1]
 
-    async def what(bench: Bench) -> None:
-        call = bench.begin(_renewal(1))
-        request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
-        for _ in range(STREAM_WINDOW // len(request) + 1):
-            bench.h2.send_data(call, request)  # raises an exception if the window is closed
-            bench.exchange()
-            batches.pop().resolve([b""])
-            await bench.turn()
-
-    play(methods.LEASE_KEEP_ALIVE, handler, what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
+    call = bench.begin(_renewal(1))
+    request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+    for _ in range(STREAM_WINDOW // len(request) + 1):
+        bench.h2.send_data(call, request)  # raises an exception if the window is closed
+        bench.exchange()
+        batches.pop().resolve([b""])
+        await bench.turn()
 
 
-def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_calls, "_CONNECTION_REQUESTS", 100)
     sizes: list[int] = []
 
@@ -625,17 +555,15 @@ def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPat
         sizes.append(len(requests))
         return Pending()
 
-    async def what(bench: Bench) -> None:
-        for call in [bench.begin() for _ in range(20)]:
-            bench.h2.send_data(call, message(_renewal(1)) * 100)
-        bench.exchange()
-        assert sizes == [5] * 20
-
-    play(methods.LEASE_KEEP_ALIVE, handler, what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
+    for call in [bench.begin() for _ in range(20)]:
+        bench.h2.send_data(call, message(_renewal(1)) * 100)
+    bench.exchange()
+    assert sizes == [5] * 20
 
 
 @pytest.mark.parametrize("code", [statuses.CANCELLED, statuses.STOPPED.code, statuses.DEADLINE_EXCEEDED])
-def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: int) -> None:
+async def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: int) -> None:
     cancelled: list[bool] = []
 
     class Batch(Pending[Any]):
@@ -643,33 +571,29 @@ def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: int) -
             cancelled.append(True)
             self.fail(asyncio.CancelledError())
 
-    async def what(bench: Bench) -> None:
-        gc.collect()
-        gc.disable()
-        try:
-            timeout = "1n" if code == statuses.DEADLINE_EXCEEDED else "9H"
-            call = bench.begin(_renewal(1), more=[("grpc-timeout", timeout)])
-            if code == statuses.CANCELLED:
-                bench.h2.reset_stream(call)
-            elif code == statuses.STOPPED.code:
-                bench.table.end_streams(statuses.STOPPED)
-            await bench.turn()
-            assert not alive(BatchedCall)
-        finally:
-            gc.enable()
-        assert cancelled == [True]
-        assert bench.codes == {code: 1}
-        assert bench.broken == []
-        assert code == statuses.CANCELLED or (bench.status(call) or (0, ""))[0] == code
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: Batch(), what)
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: Batch())
+    gc.collect()
+    gc.disable()
+    try:
+        timeout = "1n" if code == statuses.DEADLINE_EXCEEDED else "9H"
+        call = bench.begin(_renewal(1), more=[("grpc-timeout", timeout)])
+        if code == statuses.CANCELLED:
+            bench.h2.reset_stream(call)
+        elif code == statuses.STOPPED.code:
+            bench.table.end_streams(statuses.STOPPED)
+        await bench.turn()
+        assert not alive(BatchedCall)
+    finally:
+        gc.enable()
+    assert cancelled == [True]
+    assert bench.codes == {code: 1}
+    assert bench.broken == []
+    assert code == statuses.CANCELLED or (bench.status(call) or (0, ""))[0] == code
 
 
-def test_a_batched_call_is_checked_when_it_opens() -> None:
-    async def what(bench: Bench) -> None:
-        bench.table.serving = False
-        call = bench.begin()
-        assert bench.status(call) == (statuses.STOPPED.code, statuses.STOPPED.text)
-        assert not bench.connection.streams
-
-    play(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests), what)
+async def test_a_batched_call_is_checked_when_it_opens() -> None:
+    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    bench.table.serving = False
+    call = bench.begin()
+    assert bench.status(call) == (statuses.STOPPED.code, statuses.STOPPED.text)
+    assert not bench.connection.streams

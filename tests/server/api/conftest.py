@@ -1,0 +1,25 @@
+"""Fixtures for the tests of the API handlers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
+from tests.server.api.harness import Bench
+
+
+@pytest.fixture
+async def bench() -> AsyncIterator[Bench]:
+    """The API handlers of a running in-memory member, which must not fail during the test."""
+    fatal: list[BaseException] = []
+    member = open_member(ServerConfig(), asyncio.get_running_loop(), memory=True, on_fatal=fatal.append)
+    await member.start()
+    try:
+        yield Bench(member, fatal)
+    finally:
+        await member.stop()
+    assert fatal == []
