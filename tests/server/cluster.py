@@ -30,8 +30,8 @@ async def three_members(
         servers = []
         for number, url in enumerate(urls):
             own = [f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")]
-            words = [*shared, *options, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
-            servers.append(Server(flags.build(flags.split(words)[0])))
+            arguments = [*shared, *options, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
+            servers.append(Server(flags.build(flags.split(arguments)[0])))
 
         starting = asyncio.gather(*(server.start() for server in servers))
         try:

@@ -12,7 +12,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def turn(times: int = 3) -> None:
+async def run_loop(times: int = 3) -> None:
     """Let the loop run scheduled callbacks."""
     for _ in range(times):
         await asyncio.sleep(0)

@@ -74,46 +74,46 @@ def ids(values: list[Status]) -> list[str]:
     return [f"{value.code} {value.text}"[:60] for value in values]
 
 
-@pytest.mark.parametrize("found", WITHOUT_EFFECT, ids=ids(WITHOUT_EFFECT))
-def test_failures_without_effect_can_be_repeated(found: Status) -> None:
-    row = error_mapping.lookup(found)
+@pytest.mark.parametrize("status", WITHOUT_EFFECT, ids=ids(WITHOUT_EFFECT))
+def test_failures_without_effect_can_be_repeated(status: Status) -> None:
+    row = error_mapping.lookup(status)
     assert row.retryable
     assert not row.maybe_applied
-    made = error_mapping.error(found, write=True)
-    assert isinstance(made, errors.Unavailable)
-    assert made.retryable
-    assert made.outcome_known
+    error = error_mapping.error(status, write=True)
+    assert isinstance(error, errors.Unavailable)
+    assert error.retryable
+    assert error.outcome_known
 
 
-@pytest.mark.parametrize("found", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
-def test_writes_with_unknown_outcome(found: Status) -> None:
-    made = error_mapping.error(found, write=True)
-    assert type(made) is errors.OutcomeUnknown
-    assert not made.outcome_known
-    assert not made.retryable
+@pytest.mark.parametrize("status", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
+def test_writes_with_unknown_outcome(status: Status) -> None:
+    error = error_mapping.error(status, write=True)
+    assert type(error) is errors.OutcomeUnknown
+    assert not error.outcome_known
+    assert not error.retryable
     # If the request was not sent, the outcome is known.
-    assert error_mapping.error(found, write=True, sent=False).outcome_known
+    assert error_mapping.error(status, write=True, sent=False).outcome_known
 
 
-@pytest.mark.parametrize("found", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
-def test_reads_never_have_an_unknown_outcome(found: Status) -> None:
-    assert error_mapping.error(found, write=False).outcome_known
+@pytest.mark.parametrize("status", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
+def test_reads_never_have_an_unknown_outcome(status: Status) -> None:
+    assert error_mapping.error(status, write=False).outcome_known
 
 
-@pytest.mark.parametrize(("found", "kind"), REFUSED, ids=ids([found for found, _ in REFUSED]))
+@pytest.mark.parametrize(("status", "kind"), REFUSED, ids=ids([status for status, _ in REFUSED]))
 @pytest.mark.parametrize("write", [False, True])
-def test_refused_requests(found: Status, kind: type[errors.CoordError] | None, write: bool) -> None:
-    made = error_mapping.error(found, write=write, endpoint="a:1", attempts=3)
-    assert type(made) is (kind or errors.RequestRefused)
-    assert made.outcome_known
-    assert not made.retryable
-    assert (made.code, made.text, made.endpoint, made.attempts) == (*found, "a:1", 3)
-    assert found.text in str(made)
-    assert not error_mapping.lookup(found).retryable
+def test_refused_requests(status: Status, kind: type[errors.CoordError] | None, write: bool) -> None:
+    error = error_mapping.error(status, write=write, endpoint="a:1", attempts=3)
+    assert type(error) is (kind or errors.RequestRefused)
+    assert error.outcome_known
+    assert not error.retryable
+    assert (error.code, error.text, error.endpoint, error.attempts) == (*status, "a:1", 3)
+    assert status.text in str(error)
+    assert not error_mapping.lookup(status).retryable
 
 
 @pytest.mark.parametrize(
-    "found",
+    "status",
     [
         statuses.INVALID_AUTH_TOKEN,
         statuses.AUTH_OLD_REVISION,
@@ -121,9 +121,9 @@ def test_refused_requests(found: Status, kind: type[errors.CoordError] | None, w
         Status(statuses.UNKNOWN, "auth: revision in header is old"),
     ],
 )
-def test_invalid_tokens_cause_a_new_login(found: Status) -> None:
-    assert error_mapping.lookup(found).login
-    assert not error_mapping.lookup(found).maybe_applied
+def test_invalid_tokens_cause_a_new_login(status: Status) -> None:
+    assert error_mapping.lookup(status).login
+    assert not error_mapping.lookup(status).maybe_applied
 
 
 def test_wrong_password_does_not_cause_a_new_login() -> None:
@@ -136,38 +136,38 @@ def test_timeouts() -> None:
 
 
 def test_only_failed_connections_count_as_not_reached() -> None:
-    not_reached = [found for found in [*WITHOUT_EFFECT, *UNKNOWN_OUTCOME] if not error_mapping.lookup(found).reached]
+    not_reached = [status for status in [*WITHOUT_EFFECT, *UNKNOWN_OUTCOME] if not error_mapping.lookup(status).reached]
     assert not_reached == [error_mapping.unreached("Connection refused")]
 
 
 def test_failed_connection_names_endpoint_and_reason() -> None:
-    made = error_mapping.error(error_mapping.unreached("Connection refused"), write=True, endpoint="a:1")
-    assert str(made) == "cannot connect: Connection refused (a:1)"
+    error = error_mapping.error(error_mapping.unreached("Connection refused"), write=True, endpoint="a:1")
+    assert str(error) == "cannot connect: Connection refused (a:1)"
 
 
 def test_certificate_errors_are_permanent() -> None:
     for text in (error_mapping.NOT_TRUSTED, error_mapping.NOT_ACCEPTED):
-        found = Status(statuses.UNAUTHENTICATED, f"{text}why")
-        assert type(error_mapping.error(found, write=True)) is errors.CertificateError
-        assert not error_mapping.lookup(found).retryable
+        status = Status(statuses.UNAUTHENTICATED, f"{text}why")
+        assert type(error_mapping.error(status, write=True)) is errors.CertificateError
+        assert not error_mapping.lookup(status).retryable
 
 
 def test_every_declared_status_is_translated() -> None:
     """A new status in `coord._wire.statuses` must not fall through to "unknown outcome"."""
-    for name, found in vars(statuses).items():
-        if isinstance(found, Status) and found.code not in (statuses.UNAVAILABLE, statuses.CANCELLED):
-            assert not error_mapping.lookup(found).maybe_applied, name
+    for name, status in vars(statuses).items():
+        if isinstance(status, Status) and status.code not in (statuses.UNAVAILABLE, statuses.CANCELLED):
+            assert not error_mapping.lookup(status).maybe_applied, name
 
 
 def test_exceptions_of_the_server() -> None:
-    made = error_mapping.error(statuses.COMPACTED, write=False)
-    assert isinstance(made, errors.Compacted)
-    assert made.compact_revision == 0
+    error = error_mapping.error(statuses.COMPACTED, write=False)
+    assert isinstance(error, errors.Compacted)
+    assert error.compact_revision == 0
 
 
 def test_errors_can_be_pickled() -> None:
-    made = error_mapping.error(statuses.NO_SPACE, write=True, endpoint="a:1", attempts=1)
-    back = pickle.loads(pickle.dumps(made))
+    error = error_mapping.error(statuses.NO_SPACE, write=True, endpoint="a:1", attempts=1)
+    back = pickle.loads(pickle.dumps(error))
     assert type(back) is errors.SpaceExceeded
-    assert back.facts == made.facts
-    assert str(back) == str(made)
+    assert back.facts == error.facts
+    assert str(back) == str(error)

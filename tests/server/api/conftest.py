@@ -9,17 +9,17 @@ import pytest
 
 from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
-from tests.server.api.harness import Bench
+from tests.server.api.harness import MemberApi
 
 
 @pytest.fixture
-async def bench() -> AsyncIterator[Bench]:
+async def api() -> AsyncIterator[MemberApi]:
     """The API handlers of a running in-memory member, which must not fail during the test."""
     fatal: list[BaseException] = []
     member = open_member(ServerConfig(), asyncio.get_running_loop(), memory=True, on_fatal=fatal.append)
     await member.start()
     try:
-        yield Bench(member, fatal)
+        yield MemberApi(member, fatal)
     finally:
         await member.stop()
     assert fatal == []

@@ -21,7 +21,7 @@ from coord.server.transport.handler_table import ANONYMOUS, Table
 from tests.server.transport.fakes import FakeCall
 
 
-class Bench:
+class MemberApi:
     """A member and its handler table, called as a transport would."""
 
     def __init__(self, member: LocalMember, fatal: list[BaseException]) -> None:
@@ -40,23 +40,23 @@ class Bench:
         )
 
     async def call(self, method: methods.Method, request: Any) -> Any:
-        answer = self.table.unary(self.table.routes[method.path])(FakeCall(), request.SerializeToString())
-        if isinstance(answer, Pending):
-            answer = await answer
-        return method.response.FromString(answer) if isinstance(answer, bytes) else answer
+        response = self.table.unary(self.table.routes[method.path])(FakeCall(), request.SerializeToString())
+        if isinstance(response, Pending):
+            response = await response
+        return method.response.FromString(response) if isinstance(response, bytes) else response
 
-    async def refused(self, method: methods.Method, request: Any) -> Status:
+    async def refusal(self, method: methods.Method, request: Any) -> Status:
         with pytest.raises(Refused) as caught:
             await self.call(method, request)
         return caught.value.status
 
     async def put(self, key: bytes, value: bytes = b"", lease: int = 0) -> pb.PutResponse:
-        answer = await self.call(methods.KV_PUT, pb.PutRequest(key=key, value=value, lease=lease))
-        assert isinstance(answer, pb.PutResponse)
-        return answer
+        response = await self.call(methods.KV_PUT, pb.PutRequest(key=key, value=value, lease=lease))
+        assert isinstance(response, pb.PutResponse)
+        return response
 
 
-async def enable_users(bench: Bench) -> None:
-    bench.replica.propose(user_add=pb.AuthUserAddRequest(name="root"))
-    bench.replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
-    await bench.replica.propose(auth_enable=pb.AuthEnableRequest())
+async def enable_users(api: MemberApi) -> None:
+    api.replica.propose(user_add=pb.AuthUserAddRequest(name="root"))
+    api.replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
+    await api.replica.propose(auth_enable=pb.AuthEnableRequest())

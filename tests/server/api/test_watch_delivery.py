@@ -11,68 +11,67 @@ import pytest
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord.server.watch.stream import QUEUE_RESPONSES
-from tests.server.api.harness import Bench
-from tests.server.transport import grpc_client
+from tests.server.api.harness import MemberApi
+from tests.server.transport.grpc_client import GrpcClient
 
 pytestmark = pytest.mark.timeout(20)
 
-Client = grpc_client.Bench
 CREATE = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 
 @pytest.fixture
-async def client(bench: Bench) -> Client:
+async def client(api: MemberApi) -> GrpcClient:
     """A gRPC client of the member's watch handler."""
-    return Client(methods.WATCH, bench.table.routes[methods.WATCH.path].handler)
+    return GrpcClient(methods.WATCH, api.table.routes[methods.WATCH.path].handler)
 
 
-def revisions(client: Client, call: int) -> list[int]:
+def revisions(client: GrpcClient, call: int) -> list[int]:
     client.exchange()
-    return [event.kv.mod_revision for each in client.answers(call, pb.WatchResponse) for event in each.events]
+    return [event.kv.mod_revision for response in client.responses(call, pb.WatchResponse) for event in response.events]
 
 
-async def test_events_are_written_before_the_put_is_acknowledged(bench: Bench, client: Client) -> None:
-    call = client.begin(CREATE)
-    await client.turn()
-    assert await bench.replica.propose(put=pb.PutRequest(key=b"k")).map(lambda _: revisions(client, call)) == [2]
+async def test_events_are_written_before_the_put_is_acknowledged(api: MemberApi, client: GrpcClient) -> None:
+    call = client.start_stream(CREATE)
+    await client.run_loop()
+    assert await api.replica.propose(put=pb.PutRequest(key=b"k")).map(lambda _: revisions(client, call)) == [2]
 
 
 async def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue(
-    bench: Bench, client: Client
+    api: MemberApi, client: GrpcClient
 ) -> None:
-    call = client.begin(*[CREATE] * 3 * QUEUE_RESPONSES)
-    await client.turn(20)
-    written = bench.replica.propose(put=pb.PutRequest(key=b"k"))
-    assert await written.map(lambda _: bench.state.watch_hub.statistics()["slow_watchers"]) == 0
+    call = client.start_stream(*[CREATE] * 3 * QUEUE_RESPONSES)
+    await client.run_loop(20)
+    written = api.replica.propose(put=pb.PutRequest(key=b"k"))
+    assert await written.map(lambda _: api.state.watch_hub.statistics()["slow_watchers"]) == 0
     assert revisions(client, call) == [2] * 3 * QUEUE_RESPONSES
 
 
-async def test_a_client_that_stops_reading_gets_every_event_in_order_later(bench: Bench, client: Client) -> None:
+async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: MemberApi, client: GrpcClient) -> None:
     def set_window(size: int) -> None:
         client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
         client.exchange()
 
-    call = client.begin(CREATE)
-    await client.turn()
-    await bench.put(b"k")
+    call = client.start_stream(CREATE)
+    await client.run_loop()
+    await api.put(b"k")
     set_window(100)
     for _ in range(2 * QUEUE_RESPONSES):
-        await bench.put(b"k")
-    hub = bench.state.watch_hub
+        await api.put(b"k")
+    hub = api.state.watch_hub
     assert hub.statistics()["pending_responses"] == QUEUE_RESPONSES
     assert hub.statistics()["slow_watchers"] == 1
     set_window(60_000)
-    await asyncio.gather(*(bench.put(b"k") for _ in range(3)))
-    await client.turn(20)
-    assert revisions(client, call) == list(range(2, bench.state.revision + 1))
+    await asyncio.gather(*(api.put(b"k") for _ in range(3)))
+    await client.run_loop(20)
+    assert revisions(client, call) == list(range(2, api.state.revision + 1))
 
 
-async def test_the_requests_of_a_connection_are_spread_over_loop_iterations(bench: Bench, client: Client) -> None:
+async def test_the_requests_of_a_connection_are_spread_over_loop_iterations(api: MemberApi, client: GrpcClient) -> None:
     for _ in range(10):
-        client.begin(*[CREATE] * 100)
+        client.start_stream(*[CREATE] * 100)
     created = [0]
     for _ in range(20):
-        await client.turn(1)
-        created.append(bench.state.watch_hub.statistics()["watchers"])
+        await client.run_loop(1)
+        created.append(api.state.watch_hub.statistics()["watchers"])
     assert created[-1] == 1000
     assert max(later - earlier for earlier, later in pairwise(created)) <= 200

@@ -131,7 +131,7 @@ class Group:
         self.commit()
         self.proposed.clear()
         old = self.leader
-        self.leader = self.random.choice([each for each in self.members if each is not self.leader])
+        self.leader = self.random.choice([member for member in self.members if member is not self.leader])
         self.term += 1
         self.apply(self.leader)
         self.leader.lessor.promote(self.now, EXTEND)
@@ -151,16 +151,17 @@ class Group:
             place = self.members.index(old)
             self.members[place] = Member(old.backend.copy(), old.applied)
 
-    def check_alike(self) -> None:
+    def check_members_agree(self) -> None:
         for member in self.members:
             self.apply(member)
         states = [
-            [(lease, each.lessor.failover_ttl(lease)) for lease in sorted(each.lessor.ids())] for each in self.members
+            [(lease, member.lessor.failover_ttl(lease)) for lease in sorted(member.lessor.ids())]
+            for member in self.members
         ]
         assert states[0] == states[1] == states[2]
 
 
-def run(seed: int) -> None:
+def simulate(seed: int) -> None:
     """Simulate three leases: one is renewed occasionally, one is not, and one is too short for checkpoints.
 
     Raises:
@@ -185,12 +186,12 @@ def run(seed: int) -> None:
             next_election = group.now + group.random.uniform(0.2, 4.0) * INTERVAL
         if group.now > LONG + group.elections * 1.2 * INTERVAL:
             raise WrongExpiry(f"a lease of {LONG} s lives after {group.now} s and {group.elections} elections")
-        group.check_alike()
+        group.check_members_agree()
 
 
 def test_leases_end_on_time() -> None:
     for seed in range(SEEDS):
-        run(seed)
+        simulate(seed)
 
 
 def not_scheduled_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:

@@ -96,14 +96,16 @@ def test_invalid_durations(text: str) -> None:
 
 
 def test_durations_reach_the_field_in_its_unit() -> None:
-    made = config_of("--warning-apply-duration=2s", "--grpc-keepalive-interval=1h")
-    assert made.warning_apply_ms == 2000
-    assert made.grpc_keepalive_interval_s == 3600
+    config = config_of("--warning-apply-duration=2s", "--grpc-keepalive-interval=1h")
+    assert config.warning_apply_ms == 2000
+    assert config.grpc_keepalive_interval_s == 3600
 
 
 def test_lists_are_split_at_commas() -> None:
-    made = config_of("--listen-client-urls=http://127.0.0.1:1, unix:///x", "--advertise-client-urls=http://127.0.0.1:1")
-    assert made.listen_client_urls == ("http://127.0.0.1:1", "unix:///x")
+    config = config_of(
+        "--listen-client-urls=http://127.0.0.1:1, unix:///x", "--advertise-client-urls=http://127.0.0.1:1"
+    )
+    assert config.listen_client_urls == ("http://127.0.0.1:1", "unix:///x")
 
 
 def test_the_experimental_prefix_of_older_releases_is_understood() -> None:
@@ -111,10 +113,10 @@ def test_the_experimental_prefix_of_older_releases_is_understood() -> None:
 
 
 def test_feature_gates_set_the_same_fields_as_flags() -> None:
-    made = config_of("--feature-gates=LeaseCheckpoint=true,InitialCorruptCheck=true,StopGRPCServiceOnDefrag=true")
-    assert made.lease_checkpoint is True
-    assert made.initial_corrupt_check is True
-    assert made.lease_checkpoint_persist is False
+    config = config_of("--feature-gates=LeaseCheckpoint=true,InitialCorruptCheck=true,StopGRPCServiceOnDefrag=true")
+    assert config.lease_checkpoint is True
+    assert config.initial_corrupt_check is True
+    assert config.lease_checkpoint_persist is False
     assert not config_of("--feature-gates=LeaseCheckpoint=false").lease_checkpoint
     older = config_of("--experimental-enable-lease-checkpoint", "--experimental-corrupt-check-time=10m")
     assert older.lease_checkpoint is True
@@ -122,9 +124,9 @@ def test_feature_gates_set_the_same_fields_as_flags() -> None:
 
 
 def test_flags_that_kubernetes_distributions_pass_are_accepted() -> None:
-    made = config_of("--experimental-compact-hash-check-enabled", "--socket-reuse-port")
-    assert made.compact_hash_check
-    assert any("--socket-reuse-port" in warning for warning in made.warnings)
+    config = config_of("--experimental-compact-hash-check-enabled", "--socket-reuse-port")
+    assert config.compact_hash_check
+    assert any("--socket-reuse-port" in warning for warning in config.warnings)
 
 
 @pytest.mark.parametrize(
@@ -254,13 +256,13 @@ def test_a_file_uses_the_names_of_the_flags(tmp_path: Path) -> None:
         "listen-client-urls: http://127.0.0.1:1,http://127.0.0.1:2\nadvertise-client-urls: http://127.0.0.1:1\n"
         "watch-progress-notify-interval: 1000000000\nnonsense: 3\n",
     )
-    made = flags.build(found)
-    assert made.name == "x"
-    assert made.max_txn_ops == 4
-    assert made.unsafe_no_fsync is True
-    assert made.log_outputs == ("stderr", "/dev/null")
-    assert made.listen_client_urls == ("http://127.0.0.1:1", "http://127.0.0.1:2")
-    assert made.watch_progress_interval_s == 1
+    config = flags.build(found)
+    assert config.name == "x"
+    assert config.max_txn_ops == 4
+    assert config.unsafe_no_fsync is True
+    assert config.log_outputs == ("stderr", "/dev/null")
+    assert config.listen_client_urls == ("http://127.0.0.1:1", "http://127.0.0.1:2")
+    assert config.watch_progress_interval_s == 1
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -320,7 +322,7 @@ def test_unknown_keys_in_a_file_are_warnings(tmp_path: Path) -> None:
     path = tmp_path / "server.yaml"
     path.write_text("nmae: a\nwal-dir:\nsocket-options: 1\npeer-transport-security: {name: a, auto-tls: false}\n")
     warnings = configure([f"--config-file={path}"], {}).warnings
-    named = [each.split('"')[1] for each in warnings if "unrecognized" in each]
+    named = [warning.split('"')[1] for warning in warnings if "unrecognized" in warning]
     assert named == ["nmae", "socket-options", "peer-transport-security.name"]
 
 

@@ -46,7 +46,7 @@ def first_start(
         yield FirstStart(config, environment, backend)
 
 
-async def waits(start: FirstStart, reason: str) -> None:
+async def assert_waits(start: FirstStart, reason: str) -> None:
     for _ in range(3):
         with pytest.raises(Waiting, match=reason):
             await start._attempt()
@@ -59,7 +59,7 @@ async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path)
 
     with first_start(tmp_path, {B: b, C: c}, founders) as start:
         for other in (b, c):
-            await waits(start, "not agreed")
+            await assert_waits(start, "not agreed")
             other.newcomer.founding.CopyFrom(start.own.founding)
 
     with first_start(tmp_path, {B: b, C: c}, founders) as start:
@@ -73,7 +73,7 @@ async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_use
     responses = {B: MembersResponse(newcomer=founder("b", LAST_ID))}
 
     with first_start(tmp_path, responses) as start:
-        await waits(start, "not agreed")
+        await assert_waits(start, "not agreed")
         responses[B] = MembersResponse(cluster_id=9, members=start.own.founding.members, founding=start.own.founding)
 
     with first_start(tmp_path, responses) as start:
@@ -87,22 +87,22 @@ async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_use
         else:
             del witness.members[0]
         start.called_by(Introduction(3, 3, (C,)))
-        await waits(start, "has not admitted")
+        await assert_waits(start, "has not admitted")
         assert old != start.own.member.ID
         del responses[C]
 
     with first_start(tmp_path, responses) as start:
-        await waits(start, "has not admitted")
+        await assert_waits(start, "has not admitted")
 
 
-async def test_a_server_that_was_called_does_not_found(tmp_path: Path) -> None:
+async def test_a_server_that_a_member_has_contacted_founds_no_cluster(tmp_path: Path) -> None:
     responses = {B: MembersResponse(newcomer=founder("b", 2))}
 
     with first_start(tmp_path, responses) as start:
         start.called_by(Introduction(3, 3, (C,)))
-        await waits(start, "has called from http://c:1")
+        await assert_waits(start, "has called from http://c:1")
         responses[C] = MembersResponse(cluster_id=9)
-        await waits(start, "cluster 9 has not admitted this member: it has no leader")
+        await assert_waits(start, "cluster 9 has not admitted this member: it has no leader")
         assert not start.own.founding.members
 
 
@@ -112,7 +112,7 @@ async def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> 
 
     with first_start(tmp_path, responses) as start:
         start.called_by(Introduction(3, 3, (C,)))
-        await waits(start, "different clusters")
+        await assert_waits(start, "different clusters")
 
 
 @pytest.mark.parametrize("evidence", [{"members": [Member(ID=5, name="a", peerURLs=[A])]}, {"seen": [5]}])
@@ -126,4 +126,4 @@ async def test_an_added_member_is_taken_over_only_if_it_has_never_started(
         assert (await start._attempt()).identity.member_id == 5
         start.called_by(Introduction(3, 3, (C,)))
         responses[C] = MembersResponse(**(added | evidence))
-        await waits(start, "has not admitted")
+        await assert_waits(start, "has not admitted")

@@ -103,7 +103,7 @@ def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
     with pytest.raises(Refused) as caught:
         members.change(removal[1])
     assert caught.value.status == NOT_ENOUGH_STARTED
-    assert [each.ID for each in members.list()] == [2, 3]
+    assert [member.ID for member in members.list()] == [2, 3]
 
 
 @pytest.mark.parametrize(("role", "promoted"), [("voter", True), ("learner", False), ("catching up", True)])

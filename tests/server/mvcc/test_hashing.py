@@ -27,7 +27,7 @@ def test_without_the_compiled_extension_the_hash_is_the_same_and_takes_small_ste
     assert list(hash_steps(store, 2))[:-1] == [514] * 6
 
 
-def test_it_covers_revision_keys_and_records_up_to_the_revision():
+def test_the_hash_covers_revision_keys_and_records_up_to_the_revision():
     backend = MemoryBackend()
     store = Store(backend)
     for key in (b"a", b"b"):
@@ -96,7 +96,7 @@ def test_a_compaction_during_hashing_does_not_change_the_hash():
     assert store.finished_compaction == store.revision
 
 
-def test_it_yields_in_a_large_store():
+def test_hashing_a_large_store_takes_several_steps():
     store = Store(MemoryBackend())
     for number in range(1200):
         store.put(b"%d" % number, b"v" * 100, 0)

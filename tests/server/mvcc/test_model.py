@@ -93,12 +93,12 @@ class Pair:
             next(self.compaction, None)
         assert self.hash(self.reference.revision) == before, "the hash depends on how far the compaction is"
         if not is_compaction_pending(self.store):
-            self.nothing_superfluous()
+            self.check_nothing_superfluous()
 
     def hash(self, revision: int) -> int:
         return finish(hash_steps(self.store, revision))
 
-    def nothing_superfluous(self) -> None:
+    def check_nothing_superfluous(self) -> None:
         """After compaction, the backend contains what reads can still see, and tombstones at the compact revision."""
         mark = self.reference.compacted
         stored = sum(

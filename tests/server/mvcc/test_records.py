@@ -90,7 +90,7 @@ def test_revision_keys_sort_as_revisions(pair):
     assert revision_key(main, 2**60) < revision_key(main + 1, 0)
 
 
-def test_a_record_made_by_its_creation_says_so():
+def test_the_first_record_of_a_key_is_a_creation():
     assert is_creation(encode_record(b"k", 5, 5, 1, b"", 0))
     assert not is_creation(encode_record(b"k", 5, 6, 2, b"", 0))
 

@@ -34,7 +34,7 @@ class Listener:
 
 @asynccontextmanager
 async def listener() -> AsyncIterator[Listener]:
-    made = Listener()
-    with closing(await asyncio.start_server(made.serve, "127.0.0.1", 0)) as server:
-        made.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        yield made
+    peer = Listener()
+    with closing(await asyncio.start_server(peer.serve, "127.0.0.1", 0)) as server:
+        peer.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        yield peer

@@ -22,12 +22,12 @@ from coord.server.state.times import RevisionTimes
 from coord.server.storage.memory_backend import MemoryBackend
 from coord.server.storage.wal.format import Metadata
 from coord.server.storage.wal.recovery import Recovered
-from tests.server.waiting import turn
+from tests.server.waiting import run_loop
 
 IDENTITY = MemberIdentity(0x11, 0x22)
 
 
-class Recorder:
+class RecordingMachine:
     """A state machine that records keys. It rejects a put of b"refuse" and raises an error for b"break".
 
     A put of b"long" takes 5 steps.
@@ -85,11 +85,11 @@ class HeldLogWriter:
         """Do nothing."""
 
 
-class Bench:
+class ReplicaHarness:
     """A replica of a single-member cluster, on a `HeldLogWriter`."""
 
     def __init__(self, limits: Limits | None = None, unapplied: Iterable[bytes] = (), budget: int = STEP) -> None:
-        self.machine = Recorder()
+        self.machine = RecordingMachine()
         self.log_writer = HeldLogWriter()
         self.fatal: list[BaseException] = []
         self.sealed: list[int] = []
@@ -117,10 +117,10 @@ class Bench:
         self.consensus.campaign()
         starting = asyncio.ensure_future(self.replica.start())
         for _ in ("the vote", "the entry that opens the term"):
-            await turn()
+            await run_loop()
             self.log_writer.sync()
         await starting
-        await turn()
+        await run_loop()
         return self.replica
 
 

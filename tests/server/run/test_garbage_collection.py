@@ -10,7 +10,7 @@ from coord.server.run import garbage_collection
 from coord.server.run.garbage_collection import GC_MAX_INTERVAL, IdleGarbageCollector
 
 
-class Bench:
+class CollectorHarness:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls = self.old = self.collected = 0
         self.now = 0.0
@@ -25,28 +25,28 @@ class Bench:
 
 
 def test_an_idle_server_collects_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(monkeypatch)
-    bench.old = 3
+    harness = CollectorHarness(monkeypatch)
+    harness.old = 3
     for _ in range(5):
-        bench.collector.check()
-    assert bench.collected == 1
+        harness.collector.check()
+    assert harness.collected == 1
 
 
 def test_a_busy_server_does_not_collect(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(monkeypatch)
-    bench.old = 3
+    harness = CollectorHarness(monkeypatch)
+    harness.old = 3
     for _ in range(5):
-        bench.calls += 1
-        bench.collector.check()
-    assert bench.collected == 0
-    bench.collector.check()
-    assert bench.collected == 1
+        harness.calls += 1
+        harness.collector.check()
+    assert harness.collected == 0
+    harness.collector.check()
+    assert harness.collected == 1
 
 
 def test_a_server_that_is_never_idle_collects_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(monkeypatch)
+    harness = CollectorHarness(monkeypatch)
     for _ in range(3):
-        bench.calls += 1
-        bench.now += GC_MAX_INTERVAL / 2 + 1
-        bench.collector.check()
-    assert bench.collected == 1
+        harness.calls += 1
+        harness.now += GC_MAX_INTERVAL / 2 + 1
+        harness.collector.check()
+    assert harness.collected == 1

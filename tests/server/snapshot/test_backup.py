@@ -32,7 +32,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow  # they start many servers
 
 
-class Site:
+class BackupSetup:
     """The directories and the metrics port of a server."""
 
     def __init__(self, home: Path, port: int) -> None:
@@ -64,15 +64,15 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[BackupSetup]:
     with closing(Port()) as port:
-        yield Site(tmp_path, port.number)
+        yield BackupSetup(tmp_path, port.number)
 
 
-def test_backups_are_rotated_and_can_be_restored(site: Site, tmp_path: Path) -> None:
+def test_backups_are_rotated_and_can_be_restored(site: BackupSetup, tmp_path: Path) -> None:
     [first] = site.save_one()
     member, cluster, _ = first.name.split("-")
-    other_member, other_cluster = (first.with_name(first.name.replace(each, "1")) for each in (member, cluster))
+    other_member, other_cluster = (first.with_name(first.name.replace(owner_id, "1")) for owner_id in (member, cluster))
     other_member.touch()
     other_cluster.touch()
     with site.server(0.02) as server, coord.connect(server.url) as client:
@@ -87,10 +87,10 @@ def test_backups_are_rotated_and_can_be_restored(site: Site, tmp_path: Path) -> 
     assert newest.parent.stat().st_mode & 0o777 == 0o700
     restore(newest, ServerConfig(data_dir=str(tmp_path / "restored")))
     with EmbeddedServer(tmp_path / "restored") as server, coord.connect(server.url) as client:
-        assert [each.value for each in client.range("key").items] == [b"value"]
+        assert [item.value for item in client.range("key").items] == [b"value"]
 
 
-def test_a_restart_continues_the_schedule(site: Site) -> None:
+def test_a_restart_continues_the_schedule(site: BackupSetup) -> None:
     assert site.save_one() == site.save_one()
 
 
@@ -108,7 +108,7 @@ def full_disk(state: Any) -> Iterator[bytes]:
     ],
     ids=["full disk", "damaged file", "data disk nearly full"],
 )
-def test_a_failure_leaves_server_and_backups_alone(site: Site, module: Any, name: str, replacement: Any) -> None:
+def test_a_failure_leaves_server_and_backups_alone(site: BackupSetup, module: Any, name: str, replacement: Any) -> None:
     saved = site.save_one()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, name, replacement)
@@ -118,7 +118,7 @@ def test_a_failure_leaves_server_and_backups_alone(site: Site, module: Any, name
     assert site.files() == saved
 
 
-def test_stopping_abandons_a_backup(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopping_abandons_a_backup(site: BackupSetup, monkeypatch: pytest.MonkeyPatch) -> None:
     writing = threading.Event()
 
     def endless(state: Any) -> Iterator[bytes]:

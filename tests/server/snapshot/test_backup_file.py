@@ -28,15 +28,15 @@ def snapshot_of(backend: MemoryBackend) -> bytes:
 @pytest.fixture
 def backend() -> MemoryBackend:
     """Keys of all sizes, on several levels of pages."""
-    made = MemoryBackend()
-    store = Store(made)
+    backend = MemoryBackend()
+    store = Store(backend)
     for number in range(9000):
         store.put(b"k%d" % number, b"x" * (number % 120 if number % 1000 else 20 * number), 0)
         store.commit()
     store.delete([b"k1"])
     store.commit()
-    made.put(Bucket.AUTH_USERS, b"ann", User(name=b"ann").SerializeToString())
-    return made
+    backend.put(Bucket.AUTH_USERS, b"ann", User(name=b"ann").SerializeToString())
+    return backend
 
 
 def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -> None:

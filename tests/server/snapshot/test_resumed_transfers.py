@@ -44,26 +44,26 @@ def sender(tmp_path: Path) -> Iterator[LmdbBackend]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[DataDir]:
-    made = DataDir(FILES, tmp_path / "receiver")
-    yield made
-    made.close()
+    parts = DataDir(FILES, tmp_path / "receiver")
+    yield parts
+    parts.close()
 
 
-def sent(sender: LmdbBackend, name: bytes = b"one", after: Position | None = None) -> list[StateResponse]:
+def parts_of(sender: LmdbBackend, name: bytes = b"one", after: Position | None = None) -> list[StateResponse]:
     with sender.database_reader() as reader:
-        made = [part for part, _ in state_parts(reader, after or Position())]
-    for part in made:
+        parts = [part for part, _ in state_parts(reader, after or Position())]
+    for part in parts:
         part.snapshot = name
-    return made
+    return parts
 
 
-def received(directory: DataDir) -> IncomingSnapshot:
+def open_receiver(directory: DataDir) -> IncomingSnapshot:
     incoming = IncomingSnapshot(FILES, directory.incoming, b"identity", MAP_SIZE)
     incoming.open()
     return incoming
 
 
-def content(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
+def received_records(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
     backend = LmdbBackend.open(FILES, directory.incoming, map_size=MAP_SIZE)
     try:
         return {bucket: dict(backend.scan(bucket)) for bucket in (Bucket.KEY, Bucket.LEASE, Bucket.MEMBERS)}
@@ -73,62 +73,62 @@ def content(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
 
 def test_a_transfer_can_continue_after_any_part(sender: LmdbBackend) -> None:
     with sender.database_reader() as reader:
-        made = list(state_parts(reader, Position()))
-        assert len(made) > 5
-        for number, (_, end) in enumerate(made[:-1], 1):
-            assert [part for part, _ in state_parts(reader, end)] == [part for part, _ in made[number:]]
+        parts = list(state_parts(reader, Position()))
+        assert len(parts) > 5
+        for number, (_, end) in enumerate(parts[:-1], 1):
+            assert [part for part, _ in state_parts(reader, end)] == [part for part, _ in parts[number:]]
 
 
 def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: LmdbBackend, directory: DataDir) -> None:
-    made = sent(sender)
+    parts = parts_of(sender)
     at = 0
     for stop in (2, 5):
-        now = received(directory)
-        for part in made[at:stop]:
-            assert not now.add(part)
-        at = now.request().parts
+        receiver = open_receiver(directory)
+        for part in parts[at:stop]:
+            assert not receiver.add(part)
+        at = receiver.request().parts
         assert at == stop
-        now.close()
-    killed = received(directory)
+        receiver.close()
+    killed = open_receiver(directory)
     assert killed.request().parts == 5
-    for part in made[5:8]:
+    for part in parts[5:8]:
         killed.add(part)
     killed.backend.close()  # chunks that were not flushed are lost
-    last = received(directory)
+    last = open_receiver(directory)
     assert 5 <= last.request().parts < 8
-    assert last.request().checksum == made[last.request().parts - 1].checksum
-    assert [last.add(part) for part in made[last.request().parts :]][-1]
+    assert last.request().checksum == parts[last.request().parts - 1].checksum
+    assert [last.add(part) for part in parts[last.request().parts :]][-1]
     assert last.backend.applied == (9, 2)
     last.close()
-    assert content(directory)[Bucket.KEY] == {b"%03d" % number: b"value %d" % number for number in range(80)}
-    assert b"lease" in content(directory)[Bucket.LEASE]
+    assert received_records(directory)[Bucket.KEY] == {b"%03d" % number: b"value %d" % number for number in range(80)}
+    assert b"lease" in received_records(directory)[Bucket.LEASE]
 
 
 def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directory: DataDir) -> None:
-    now = received(directory)
-    for part in sent(sender, b"one")[:4]:
-        now.add(part)
+    receiver = open_receiver(directory)
+    for part in parts_of(sender, b"one")[:4]:
+        receiver.add(part)
     sender.delete(Bucket.KEY, b"000")
     sender.seal(10, 2)
     sender.flush()
-    for part in sent(sender, b"two"):
-        now.add(part)
-    now.close()
-    assert b"000" not in content(directory)[Bucket.KEY]
-    assert len(content(directory)[Bucket.KEY]) == 79
+    for part in parts_of(sender, b"two"):
+        receiver.add(part)
+    receiver.close()
+    assert b"000" not in received_records(directory)[Bucket.KEY]
+    assert len(received_records(directory)[Bucket.KEY]) == 79
 
 
 @pytest.mark.parametrize("defect", ["damaged", "doubled", "left out", "of another state"])
 def test_an_unexpected_part_is_refused(sender: LmdbBackend, directory: DataDir, defect: str) -> None:
-    made = sent(sender)
-    now = received(directory)
-    now.add(made[0])
-    bad = {"doubled": made[0], "left out": made[2]}.get(defect, made[1])
+    parts = parts_of(sender)
+    receiver = open_receiver(directory)
+    receiver.add(parts[0])
+    bad = {"doubled": parts[0], "left out": parts[2]}.get(defect, parts[1])
     if defect == "damaged":
         bad.values[0] = b"wrong"
     if defect == "of another state":
         bad.snapshot = b"two"
     with pytest.raises(PartRefused):
-        now.add(bad)
-    now.discard()
+        receiver.add(bad)
+    receiver.discard()
     assert not directory.incoming.exists()

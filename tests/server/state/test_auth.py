@@ -28,14 +28,14 @@ SAMPLE = [
 
 
 def keys(*ranges: KeyRange) -> set[bytes]:
-    spans = [bounds(*each) for each in ranges]
+    spans = [bounds(*key_range) for key_range in ranges]
     return {key for key in SAMPLE for start, end in spans if start <= key and (end is None or key < end)}
 
 
 @given(st.lists(RANGES, max_size=6), RANGES)
 def test_a_range_is_permitted_if_all_its_keys_are(granted: list[KeyRange], wanted: KeyRange) -> None:
     if keys(wanted):
-        permitted = KeyRanges(bounds(*each) for each in granted).contain(*bounds(*wanted))
+        permitted = KeyRanges(bounds(*key_range) for key_range in granted).contain(*bounds(*wanted))
         assert permitted == (keys(wanted) <= keys(*granted))
 
 
@@ -98,7 +98,9 @@ def with_lease(attached: Iterable[bytes], granted: Iterable[KeyRange]) -> StateM
 ATTACH = pb.PutRequest(key=b"own", lease=7)
 
 
-@given(st.lists(RANGES.filter(lambda each: bool(keys(each))), max_size=4), st.sampled_from(SAMPLE), st.booleans())
+@given(
+    st.lists(RANGES.filter(lambda key_range: bool(keys(key_range))), max_size=4), st.sampled_from(SAMPLE), st.booleans()
+)
 def test_a_put_needs_permission_for_all_keys_of_its_lease(granted: list[KeyRange], extra: bytes, in_txn: bool) -> None:
     state = with_lease(keys(*granted), granted)
     body: dict[str, Any] = {"txn": {"success": [{"request_put": ATTACH}]}} if in_txn else {"put": ATTACH}

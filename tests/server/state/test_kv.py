@@ -82,7 +82,7 @@ def test_attributes_of_an_unknown_member_are_ignored(machine):
 
 def change(machine, kind, **member):
     body = MembershipChange(kind=kind, member=Member(**member))
-    return [each.ID for each in machine.apply(membership_change=body)]
+    return [member.ID for member in machine.apply(membership_change=body)]
 
 
 def test_a_removed_member_id_is_never_accepted_again(machine):
@@ -101,7 +101,7 @@ def test_a_removed_member_id_is_never_accepted_again(machine):
         change(again, "ADD", ID=1, peerURLs=["http://a:1"])
     with refusal(MEMBER_NOT_FOUND):
         change(again, "REMOVE", ID=1)
-    assert [each.isLearner for each in again.sm.members.list()] == [False]
+    assert [member.isLearner for member in again.sm.members.list()] == [False]
     assert again.sm.members.is_removed(1)
 
 

@@ -20,28 +20,28 @@ async def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.
     """Return the TTL in the response to a request for `ttl`, and the command that is replicated."""
     proposed: list[dict[str, Any]] = []
 
-    def look(body: dict[str, Any]) -> bool:
+    def record_proposal(body: dict[str, Any]) -> bool:
         proposed.append(body)
         return False
 
     async with asyncio.timeout(20):
         member = open_member(config, asyncio.get_running_loop(), memory=True)
         await member.start()
-        member.replica.admission.over_quota = look
+        member.replica.admission.over_quota = record_proposal
         try:
             api = LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS)
-            answer = await api.grant(Context(FakeCall()), pb.LeaseGrantRequest(ID=7, TTL=ttl))
+            response = await api.grant(Context(FakeCall()), pb.LeaseGrantRequest(ID=7, TTL=ttl))
         finally:
             await member.stop()
 
-    return int(answer.TTL), next(body["lease_grant"] for body in proposed if "lease_grant" in body)
+    return int(response.TTL), next(body["lease_grant"] for body in proposed if "lease_grant" in body)
 
 
 @pytest.mark.parametrize(("asked", "reported"), [(-5, 8), (2, 8), (8, 8), (60, 60)])
 async def test_the_minimum_ttl_of_the_asked_member_holds_on_all_members(asked: int, reported: int) -> None:
     slow = ServerConfig(heartbeat_interval_ms=500, election_timeout_ms=5000)
-    answer, command = await granted_and_proposed(slow, asked)
-    assert answer == reported
+    response, command = await granted_and_proposed(slow, asked)
+    assert response == reported
     other = Machine()
     other.apply(lease_grant=command)
     assert other.sm.lessor.granted_ttl(7) == reported, "it has the default settings and may become the leader"

@@ -42,7 +42,7 @@ def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged):
     check_lessor(lessor)
 
 
-def test_negative_ids_are_ids_and_zero_is_none(lessor, backend):
+def test_a_lease_id_may_be_negative_but_not_zero(lessor, backend):
     lessor.grant(-7, 5, 0.0)
     assert -7 in lessor
     assert restarted(backend).granted_ttl(-7) == 5
@@ -98,9 +98,9 @@ def test_an_id_granted_again_is_not_due_at_its_old_time(lessor):
 def test_leases_are_listed_nearest_expiry_first(lessor):
     for lease, ttl in ((1, 50), (2, 10), (3, 30)):
         lessor.grant(lease, ttl, 0.0)
-    assert [each for _, each in finish(lessor.by_expiry(lessor.ids()))] == [2, 3, 1]
+    assert [lease for _, lease in finish(lessor.by_expiry(lessor.ids()))] == [2, 3, 1]
     lessor.renew(3, 25.0)
-    assert [each for _, each in finish(lessor.by_expiry(lessor.ids()))] == [2, 1, 3]
+    assert [lease for _, lease in finish(lessor.by_expiry(lessor.ids()))] == [2, 1, 3]
 
 
 # --- pauses

@@ -146,7 +146,7 @@ def test_a_paged_read_is_linear_while_others_write(big):
     assert work < 8 * sum(totals)
 
 
-def reading(*reads: pb.RangeRequest) -> pb.TxnRequest:
+def txn_of_reads(*reads: pb.RangeRequest) -> pb.TxnRequest:
     return pb.TxnRequest(success=[pb.RequestOp(request_range=read) for read in reads])
 
 
@@ -154,7 +154,7 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
     start = b"\0"
     end = b"\0"
     now = big.put(b"0005", b"again").header.revision
-    request = reading(
+    request = txn_of_reads(
         pb.RangeRequest(key=start, range_end=end),
         pb.RangeRequest(key=b"0011"),
         pb.RangeRequest(key=start, range_end=end, limit=1500, sort_order=Range.DESCEND, sort_target=Range.MOD),

@@ -97,8 +97,10 @@ def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any
     assert list(catching_up)
     for stream in (current, late):
         received = responses(stream)
-        assert [event.kv.key for each in received for event in each.events] == [b"k%04d" % n for n in range(KEYS)]
-        assert all(each.events or each.header.revision == 2 for each in received if not each.created)
+        assert [event.kv.key for response in received for event in response.events] == [
+            b"k%04d" % n for n in range(KEYS)
+        ]
+        assert all(response.events or response.header.revision == 2 for response in received if not response.created)
 
 
 @pytest.mark.parametrize(("keys", "value"), [(KEYS, b"v"), (40, b"v" * 500_000)], ids=["many", "large"])

@@ -81,7 +81,7 @@ def test_keeping_the_value_of_a_key_deleted_in_the_same_transaction_is_no_crash(
 
 
 def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> None:
-    def run(*, as_range: bool) -> list[object]:
+    def observe(*, as_range: bool) -> list[object]:
         rng = random.Random(0)
         machine = Machine()
         machine.grant(1)
@@ -104,7 +104,7 @@ def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> No
             seen.append(machine.range(b"a", b"z", revision=rng.randint(1, machine.sm.revision)))
         return [*seen, machine.hash_kv().hash, machine.sm.writer.deletes, machine.backend._maps]
 
-    assert run(as_range=False) == run(as_range=True)
+    assert observe(as_range=False) == observe(as_range=True)
 
 
 def test_previous_values_include_earlier_operations(machine):

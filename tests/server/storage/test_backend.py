@@ -344,7 +344,7 @@ def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, w
             LmdbBackend.open(RealFiles(), tmp_path)
 
 
-def test_what_is_no_lmdb_file_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_is_not_an_lmdb_database_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(b"something else" * 1000)
     with pytest.raises(BackendFailed, match="cannot be opened"):
         LmdbBackend.open(RealFiles(), tmp_path)

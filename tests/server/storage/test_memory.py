@@ -10,7 +10,7 @@ from coord.server.storage.memory_backend import MemoryBackend
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_it_is_a_sorted_map(seed):
+def test_the_memory_backend_is_a_sorted_map(seed):
     rng = random.Random(seed)
     backend = MemoryBackend()
     expected = {}
@@ -26,8 +26,8 @@ def test_it_is_a_sorted_map(seed):
             case _:
                 start = b"%d" % rng.randint(0, 60)
                 end = rng.choice([None, b"%d" % rng.randint(0, 60)])
-                there = [(key, expected[key]) for key in sorted(expected) if key >= start and (not end or key < end)]
-                assert list(backend.scan(Bucket.KEY, start, end)) == there
+                in_range = [(key, expected[key]) for key in sorted(expected) if key >= start and (not end or key < end)]
+                assert list(backend.scan(Bucket.KEY, start, end)) == in_range
         assert backend.get(Bucket.KEY, key) == expected.get(key)
         assert backend.size == sum(len(key) + len(value) + 32 for key, value in expected.items())
     assert backend.get_many(Bucket.KEY, list(expected)) == list(expected.values())

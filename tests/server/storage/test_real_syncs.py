@@ -40,4 +40,4 @@ def test_the_database_syncs_its_commits(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(lmdb, "open", spy)
     with coord.connect(f"embedded://{tmp_path}/data", timeout=30) as client:
         client.put("k", "v")
-    assert {(each["sync"], each["metasync"]) for each in flags} == {(True, True)}
+    assert {(environment["sync"], environment["metasync"]) for environment in flags} == {(True, True)}

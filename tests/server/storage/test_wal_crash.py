@@ -20,12 +20,12 @@ from tests.server.storage.wal_tools import Model, entry, new_log, open_log
 from tests.support.faulty_files import FDATASYNC, Fault, FaultyFiles, LossyFiles, sectors
 
 
-def _grow(wal: Wal, count: int, size: int, seed: int) -> list[Entry]:
-    source = random.Random(seed)
+def _write_entries(wal: Wal, count: int, size: int, seed: int) -> list[Entry]:
+    rng = random.Random(seed)
     written = []
     for index in range(1, count + 1):
         # No zeros: a single flipped bit must never look like a sector that was not written.
-        data = bytes(source.choices(range(1, 256), k=size))
+        data = bytes(rng.choices(range(1, 256), k=size))
         written.append(entry(index, 1, data))
         wal.write(Wal.encode(HardState(1, 1, index - 1), written[-1:]))
     return written
@@ -43,7 +43,7 @@ def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int
         lossy = LossyFiles()
         fault = Fault(FDATASYNC, 0, errno.EIO)
         wal = new_log(FaultyFiles(lossy, fault), directory)
-        acknowledged = _grow(wal, 1, earlier, seed=1)
+        acknowledged = _write_entries(wal, 1, earlier, seed=1)
         fault._number = fault._count + 1
         with pytest.raises(WalFailed):
             wal.write(Wal.encode(HardState(1, 1, 1), [entry(2, 1, b"a" * 900), entry(3, 1, b"b" * 200)]))
@@ -55,13 +55,13 @@ def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int
         assert len(recovered.entries) in (1, 3)
         assert (recovered.torn_bytes > 0) == (cut > 0 and len(recovered.entries) == 1)
         kept.add(len(recovered.entries))
-        _goes_on(wal, directory, recovered.entries)
+        _check_accepts_writes(wal, directory, recovered.entries)
         _remove(directory)
         cut += 1 if cut < 40 or size - cut < 40 else 31
     assert kept == {1, 3}, "the write is kept only if it is complete"
 
 
-def _goes_on(wal: Wal, directory: Path, before: list[Entry]) -> None:
+def _check_accepts_writes(wal: Wal, directory: Path, before: list[Entry]) -> None:
     more = entry(before[-1].index + 1, 2, b"more")
     wal.write(Wal.encode(None, [more]))
     wal.close()
@@ -79,18 +79,18 @@ def _remove(directory: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: int) -> None:
-    source = random.Random(seed)
+    rng = random.Random(seed)
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    acknowledged = _grow(wal, source.randrange(1, 4), source.randrange(1, 700), seed)
+    acknowledged = _write_entries(wal, rng.randrange(1, 4), rng.randrange(1, 700), seed)
     path = next(tmp_path.glob("*.wal"))
     before = path.read_bytes()
-    wal.write(Wal.encode(None, [entry(len(acknowledged) + 1, 1, source.randbytes(source.randrange(1, 5000)))]))
+    wal.write(Wal.encode(None, [entry(len(acknowledged) + 1, 1, rng.randbytes(rng.randrange(1, 5000)))]))
     after = path.read_bytes()
     wal.close()
     mixed = bytearray(before)
     start = len(before.rstrip(b"\0")) // SECTOR * SECTOR
     for at, piece in sectors(start, after[start:]):
-        if source.random() < 0.5:
+        if rng.random() < 0.5:
             mixed[at : at + len(piece)] = piece
     path.write_bytes(mixed)
     _, recovered = open_log(RealFiles(), tmp_path)
@@ -103,7 +103,7 @@ def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: 
 def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
     """This includes the last write: it is complete, so a crash cannot explain the wrong checksum."""
     wal = new_log(RealFiles(), tmp_path, segment_size=2048)
-    written = _grow(wal, 7, 300, seed=3)
+    written = _write_entries(wal, 7, 300, seed=3)
     wal.close()
     paths = sorted(tmp_path.glob("*.wal"))
     assert len(paths) == 2
@@ -112,9 +112,9 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
         whole = path.read_bytes()
         end = len(whole.rstrip(b"\0"))
         for position in [*range(end), *range(end + 1, len(whole), 97)]:
-            spoilt = bytearray(whole)
-            spoilt[position] ^= 1 << (position % 8)
-            path.write_bytes(spoilt)
+            damaged = bytearray(whole)
+            damaged[position] ^= 1 << (position % 8)
+            path.write_bytes(damaged)
             try:
                 found = open_log(RealFiles(), tmp_path, segment_size=2048)[1].entries
             except (WalCorrupted, UnsupportedFormat):
@@ -127,36 +127,36 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
 
 def test_the_error_names_file_offset_and_remedy(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    _grow(wal, 5, 300, seed=3)
+    _write_entries(wal, 5, 300, seed=3)
     wal.close()
     path = next(tmp_path.glob("*.wal"))
-    spoilt = bytearray(path.read_bytes())
-    spoilt[700] ^= 255
-    path.write_bytes(spoilt)
+    damaged = bytearray(path.read_bytes())
+    damaged[700] ^= 255
+    path.write_bytes(damaged)
     with pytest.raises(WalCorrupted, match="restore from a snapshot or replace this member") as caught:
         open_log(RealFiles(), tmp_path)
     assert caught.value.path == path
     assert 0 < caught.value.offset <= 700
-    assert path.read_bytes() == spoilt, "a refused log must not be modified"
+    assert path.read_bytes() == damaged, "a refused log must not be modified"
 
 
 @pytest.mark.parametrize("sector", range(1, 4))
 def test_a_sector_lost_before_later_writes_is_damage(tmp_path: Path, sector: int) -> None:
     """Zeros at the end are a torn write, but a later write proves that the data before it was synced."""
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    _grow(wal, 8, 300, seed=3)
+    _write_entries(wal, 8, 300, seed=3)
     wal.close()
     path = next(tmp_path.glob("*.wal"))
-    spoilt = bytearray(path.read_bytes())
-    spoilt[sector * SECTOR : (sector + 1) * SECTOR] = bytes(SECTOR)
-    path.write_bytes(spoilt)
+    damaged = bytearray(path.read_bytes())
+    damaged[sector * SECTOR : (sector + 1) * SECTOR] = bytes(SECTOR)
+    path.write_bytes(damaged)
     with pytest.raises(WalCorrupted, match="later ones were written"):
         open_log(RealFiles(), tmp_path)
 
 
 def test_a_missing_segment_is_refused(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
-    _grow(wal, 30, 500, seed=1)
+    _write_entries(wal, 30, 500, seed=1)
     wal.close()
     paths = sorted(tmp_path.glob("*.wal"))
     for gone, why in ((paths[1], "before this file is missing"), (paths[0], "entries 1 to")):
@@ -172,7 +172,7 @@ def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         wal = new_log(RealFiles(), tmp_path / name)
-        _grow(wal, 12, 500, seed=1)
+        _write_entries(wal, 12, 500, seed=1)
         wal.close()
     foreign = sorted((tmp_path / "two").glob("*.wal"))[1]
     foreign.replace(tmp_path / "one" / foreign.name)
@@ -182,7 +182,7 @@ def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
 
 def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
-    _grow(wal, 2, 500, seed=1)
+    _write_entries(wal, 2, 500, seed=1)
     path = next(tmp_path.glob("*.wal"))
     older = path.read_bytes()
     for index in range(3, 12):
@@ -195,7 +195,7 @@ def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) ->
 
 def test_a_torn_looking_end_before_a_later_segment_is_damage(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
-    _grow(wal, 9, 1000, seed=1)
+    _write_entries(wal, 9, 1000, seed=1)
     wal.close()
     path = min(tmp_path.glob("*.wal"))
     data = path.read_bytes()
@@ -207,7 +207,7 @@ def test_a_torn_looking_end_before_a_later_segment_is_damage(tmp_path: Path) -> 
 
 def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
-    _grow(wal, 1, 100, seed=1)
+    _write_entries(wal, 1, 100, seed=1)
     wal.close()
     path = next(tmp_path.glob("*.wal"))
     common = path.read_bytes()
@@ -229,7 +229,7 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
 def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool) -> None:
     """Otherwise a client could turn a power failure into an unrecoverable log."""
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    written = _grow(wal, 2, 300, seed=1)
+    written = _write_entries(wal, 2, 300, seed=1)
     path = next(tmp_path.glob("*.wal"))
     start = len(path.read_bytes().rstrip(b"\0"))
     wal.write(Wal.encode(None, [entry(3, 1, b"x" * 10 * SECTOR)]))
@@ -249,7 +249,7 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
 @pytest.mark.parametrize("garbage", [b"\x01", b"garbage", b"\xff" * 31, b"cwl", b"\xff" * 600])
 def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes) -> None:
     wal = new_log(RealFiles(), tmp_path)
-    written = _grow(wal, 2, 300, seed=1)
+    written = _write_entries(wal, 2, 300, seed=1)
     wal.close()
     path = next(tmp_path.glob("*.wal"))
     data = path.read_bytes()
@@ -264,7 +264,7 @@ def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes
 
 def test_a_file_cut_short_loses_its_last_write_only(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
-    written = _grow(wal, 3, 300, seed=1)
+    written = _write_entries(wal, 3, 300, seed=1)
     wal.close()
     path = next(tmp_path.glob("*.wal"))
     data = path.read_bytes()
@@ -322,57 +322,57 @@ class _Run:
     def step(self, verb: str, number: int) -> None:
         getattr(self, verb)(random.Random(number))
 
-    def _entries(self, first: int, source: random.Random) -> list[Entry]:
-        sizes = [source.choice([0, 10, 200, 900]) for _ in range(source.randrange(1, 5))]
-        return [entry(first + place, self.term, source.randbytes(size)) for place, size in enumerate(sizes)]
+    def _entries(self, first: int, rng: random.Random) -> list[Entry]:
+        sizes = [rng.choice([0, 10, 200, 900]) for _ in range(rng.randrange(1, 5))]
+        return [entry(first + place, self.term, rng.randbytes(size)) for place, size in enumerate(sizes)]
 
-    def _write(self, wal: Wal, model: Model, source: random.Random, back: int = 0) -> None:
+    def _write(self, wal: Wal, model: Model, rng: random.Random, back: int = 0) -> None:
         first = max(model.last_index + 1 - back, model.mark.index + 1, model.hard_state.commit + 1)
-        entries = self._entries(first, source)
+        entries = self._entries(first, rng)
         state = HardState(self.term, 1, model.hard_state.commit)
         model.write(state, entries)
         wal.write(Wal.encode(state, entries))
 
-    def append(self, source: random.Random) -> None:
-        self._write(self.wal, self.model, source)
+    def append(self, rng: random.Random) -> None:
+        self._write(self.wal, self.model, rng)
 
-    def overwrite(self, source: random.Random) -> None:
+    def overwrite(self, rng: random.Random) -> None:
         self.term += 1
-        self._write(self.wal, self.model, source, back=source.randrange(1, 6))
+        self._write(self.wal, self.model, rng, back=rng.randrange(1, 6))
 
-    def commit(self, source: random.Random) -> None:
-        commit = source.randint(self.model.hard_state.commit, max(self.model.hard_state.commit, self.model.last_index))
+    def commit(self, rng: random.Random) -> None:
+        commit = rng.randint(self.model.hard_state.commit, max(self.model.hard_state.commit, self.model.last_index))
         state = self.model.hard_state._replace(commit=commit)
         self.model.hard_state = state
         self.wal.write(Wal.encode(state, []))
 
-    def vote(self, source: random.Random) -> None:
+    def vote(self, rng: random.Random) -> None:
         self.term += 1
-        state = HardState(self.term, source.randrange(4), self.model.hard_state.commit)
+        state = HardState(self.term, rng.randrange(4), self.model.hard_state.commit)
         self.model.hard_state = state
         self.wal.write(Wal.encode(state, []))
 
-    def mark(self, source: random.Random) -> None:
-        index = source.randint(self.model.mark.index, max(self.model.mark.index, self.model.hard_state.commit))
+    def mark(self, rng: random.Random) -> None:
+        index = rng.randint(self.model.mark.index, max(self.model.mark.index, self.model.hard_state.commit))
         if index in self.model.entries:
-            mark = SnapshotMetadata(index, self.model.entries[index].term, ConfState((1, 2), (source.randrange(9),)))
+            mark = SnapshotMetadata(index, self.model.entries[index].term, ConfState((1, 2), (rng.randrange(9),)))
             self.model.set_mark(mark)
             self.wal.save_mark(mark)
 
-    def purge(self, source: random.Random) -> None:
-        self.wal.purge(source.randint(0, self.model.mark.index + 5))
+    def purge(self, rng: random.Random) -> None:
+        self.wal.purge(rng.randint(0, self.model.mark.index + 5))
 
-    def upkeep(self, source: random.Random) -> None:
+    def upkeep(self, rng: random.Random) -> None:
         self.wal.preallocate()
 
-    def reopen(self, source: random.Random) -> None:
+    def reopen(self, rng: random.Random) -> None:
         self.wal.close()
         self._recover(LossyFiles(torn_seed=self.seed), [self.model])
 
-    def crash(self, source: random.Random) -> None:
+    def crash(self, rng: random.Random) -> None:
         """Crash during a write or between two writes."""
         allowed = [self.model]
-        if source.random() < 0.7:
+        if rng.random() < 0.7:
             attempted = self.model.copy()
             # The same state with different files, so that only the sync of this write fails.
             fault = Fault(FDATASYNC, 1, errno.EIO)
@@ -380,12 +380,12 @@ class _Run:
                 self.wal._segments[-1].path, self.wal._current_file().position
             )
             try:
-                self._write(self.wal, attempted, source)
+                self._write(self.wal, attempted, rng)
             except WalFailed:
                 allowed.append(attempted)
             else:
                 allowed = [attempted]  # it was written to a new segment, which the fault does not affect
-        keep = source.randrange(3000) if self.seed is None else 0
+        keep = rng.randrange(3000) if self.seed is None else 0
         self.files.crash(keep)
         self._recover(LossyFiles(torn_seed=self.seed), allowed)
 

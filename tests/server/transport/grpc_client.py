@@ -14,15 +14,15 @@ from tests.server.transport.http2.peer import HEADERS, Client
 LIMIT = 1000
 
 
-class Bench(Client):
+class GrpcClient(Client):
     """A client of a server with one handler, on the running loop."""
 
     def __init__(self, method: Any, handler: Any, **network: Any) -> None:
         self.table = Table([Route(method, handler, batched=method is methods.LEASE_KEEP_ALIVE)])
         self.path = method.path
-        self.broken: list[BaseException] = []
+        self.handler_errors: list[BaseException] = []
         self.server = GrpcServer(
-            self.table, receive_bytes_max=LIMIT, keepalive=KeepalivePolicy(), on_error=self.broken.append
+            self.table, receive_bytes_max=LIMIT, keepalive=KeepalivePolicy(), on_error=self.handler_errors.append
         )
         super().__init__(self.server, loop=asyncio.get_running_loop(), **network)
         self.connect()
@@ -37,9 +37,9 @@ class Bench(Client):
         return [*((name, self.path if name == ":path" else value) for name, value in HEADERS), *more]
 
     def call(self, request: Any, *more: tuple[str, str]) -> int:
-        return self.ask(message(request), self.headers(*more))
+        return self.request(message(request), self.headers(*more))
 
-    def begin(self, *requests: Any, **options: Any) -> int:
+    def start_stream(self, *requests: Any, **options: Any) -> int:
         """Start a stream that stays open."""
         stream_id = self.open(self.headers(*options.get("more", ())))
         for request in requests:
@@ -47,7 +47,7 @@ class Bench(Client):
         self.exchange()
         return stream_id
 
-    def answers(self, stream_id: int, kind: Any) -> list[Any]:
+    def responses(self, stream_id: int, kind: Any) -> list[Any]:
         body = self.body(stream_id)
         found = []
         while body:
@@ -56,7 +56,7 @@ class Bench(Client):
             body = body[size:]
         return found
 
-    async def turn(self, times: int = 5) -> None:
+    async def run_loop(self, times: int = 5) -> None:
         for _ in range(times):
             await asyncio.sleep(0)
             self.exchange()

@@ -22,10 +22,10 @@ from coord.server.transport.grpc_calls import _TOO_SLOW, BatchedCall, StreamCall
 from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context
 from coord.server.transport.http2 import connection as http2
 from coord.server.transport.http2.stream import STREAM_WINDOW
-from tests.server.transport.grpc_client import LIMIT, Bench, message
+from tests.server.transport.grpc_client import LIMIT, GrpcClient, message
 
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v")
-ANSWER = rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(revision=7))
+RESPONSE = rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(revision=7))
 EVENT = rpc_pb2.WatchResponse(created=True)
 
 
@@ -43,10 +43,10 @@ async def test_a_handler_sees_metadata_and_deadline() -> None:
 
     def handler(ctx: Context, request: Any) -> Any:
         seen.append(ctx)
-        return ANSWER
+        return RESPONSE
 
-    bench = Bench(methods.KV_PUT, handler)
-    bench.call(PUT, ("token", "abc"), ("token", "ignored"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
+    client = GrpcClient(methods.KV_PUT, handler)
+    client.call(PUT, ("token", "abc"), ("token", "ignored"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
     (ctx,) = seen
     assert ctx.metadata == {"token": "abc", "trace-bin": b"\0\1", "content-type": "application/grpc"}
     assert ctx.peer == "ipv4:127.0.0.1:40000"
@@ -61,36 +61,36 @@ async def test_a_refusal_returns_its_code_and_text() -> None:
     def handler(ctx: Context, request: Any) -> Any:
         raise Refused(status)
 
-    bench = Bench(methods.KV_PUT, handler)
-    code, text = bench.status(bench.call(PUT)) or (0, "")
+    client = GrpcClient(methods.KV_PUT, handler)
+    code, text = client.status(client.call(PUT)) or (0, "")
     assert code == statuses.NOT_FOUND
     assert text == "nothing: 100 %25 of Gr%C3%BC%C3%9Fe%0A"
-    assert bench.codes == {statuses.NOT_FOUND: 1}
-    assert bench.broken == []
+    assert client.codes == {statuses.NOT_FOUND: 1}
+    assert client.handler_errors == []
 
 
 async def test_a_failed_handler_is_reported_without_details_to_the_client() -> None:
     def handler(ctx: Context, request: Any) -> Any:
         raise ValueError("secret")
 
-    bench = Bench(methods.KV_PUT, handler)
-    code, text = bench.status(bench.call(PUT)) or (0, "")
+    client = GrpcClient(methods.KV_PUT, handler)
+    code, text = client.status(client.call(PUT)) or (0, "")
     assert code == statuses.INTERNAL
     assert "secret" not in text
-    assert [str(error) for error in bench.broken] == ["secret"]
+    assert [str(error) for error in client.handler_errors] == ["secret"]
 
 
 async def test_a_response_in_parts_is_one_message() -> None:
-    raw = ANSWER.SerializeToString()
+    raw = RESPONSE.SerializeToString()
     pending: Pending[Any] = Pending()
 
-    bench = Bench(methods.KV_PUT, lambda ctx, request: pending)
-    call = bench.call(PUT)
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: pending)
+    call = client.call(PUT)
     pending.resolve([raw[:3], b"", raw[3:]])
-    bench.exchange()
-    assert bench.answers(call, rpc_pb2.PutResponse) == [ANSWER]
-    assert bench.status(call) == (0, "")
-    assert bench.codes == {0: 1}
+    client.exchange()
+    assert client.responses(call, rpc_pb2.PutResponse) == [RESPONSE]
+    assert client.status(call) == (0, "")
+    assert client.codes == {0: 1}
 
 
 @pytest.mark.parametrize("method", [methods.KV_PUT, methods.WATCH])
@@ -101,14 +101,14 @@ async def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
     async def stream(ctx: Context, stream: CallStream) -> None:
         await pending
 
-    bench = Bench(method, stream if method is methods.WATCH else lambda ctx, request: pending)
-    call = bench.call(PUT)
-    await bench.turn()
+    client = GrpcClient(method, stream if method is methods.WATCH else lambda ctx, request: pending)
+    call = client.call(PUT)
+    await client.run_loop()
     pending.fail(asyncio.CancelledError())
-    await bench.turn()
-    code, _ = bench.status(call) or (0, "")
+    await client.run_loop()
+    code, _ = client.status(call) or (0, "")
     assert code == statuses.INTERNAL
-    assert len(bench.broken) == 1
+    assert len(client.handler_errors) == 1
 
 
 @pytest.mark.parametrize("how", ["reset", "gone"])
@@ -122,34 +122,34 @@ async def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
         finally:
             given_up.append("yes")
 
-    bench = Bench(methods.KV_PUT, lambda ctx, request: Scheduler(asyncio.get_running_loop()).start(work()))
-    call = bench.call(PUT)
-    await bench.turn()
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: Scheduler(asyncio.get_running_loop()).start(work()))
+    call = client.call(PUT)
+    await client.run_loop()
     if how == "reset":
-        bench.h2.reset_stream(call, 8)
-        bench.exchange()
+        client.h2.reset_stream(call, 8)
+        client.exchange()
     else:
-        bench.connection.connection_lost(None)
+        client.connection.connection_lost(None)
     assert given_up == ["yes"]
-    assert bench.codes == {statuses.CANCELLED: 1}
+    assert client.codes == {statuses.CANCELLED: 1}
 
 
 async def test_a_request_that_is_too_large_is_refused_before_it_is_complete() -> None:
-    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
-    call = bench.open(bench.headers())
-    bench.h2.send_data(call, message(b"x" * 5000)[:100])
-    bench.exchange()
-    code, text = bench.status(call) or (0, "")
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
+    call = client.open(client.headers())
+    client.h2.send_data(call, message(b"x" * 5000)[:100])
+    client.exchange()
+    code, text = client.status(call) or (0, "")
     assert code == statuses.RESOURCE_EXHAUSTED
     assert text == "grpc: received message larger than max (5000 vs. 1000)"
 
 
 async def test_data_after_the_request_is_refused() -> None:
-    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
-    call = bench.open(bench.headers())
-    bench.h2.send_data(call, message(PUT) + b"x")
-    bench.exchange()
-    assert bench.status(call) == (statuses.INTERNAL, "a unary request must be exactly one message")
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
+    call = client.open(client.headers())
+    client.h2.send_data(call, message(PUT) + b"x")
+    client.exchange()
+    assert client.status(call) == (statuses.INTERNAL, "a unary request must be exactly one message")
 
 
 @pytest.mark.parametrize(
@@ -163,8 +163,8 @@ async def test_data_after_the_request_is_refused() -> None:
     ],
 )
 async def test_invalid_requests(body: bytes, text: str) -> None:
-    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
-    code, reported = bench.status(bench.ask(body, bench.headers())) or (0, "")
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
+    code, reported = client.status(client.request(body, client.headers())) or (0, "")
     assert code == statuses.INTERNAL
     assert text in reported
 
@@ -181,11 +181,11 @@ async def test_invalid_requests(body: bytes, text: str) -> None:
     ],
 )
 async def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> None:
-    bench = Bench(methods.KV_PUT, lambda ctx, request: ANSWER)
-    headers = [each for each in bench.headers() if each[0] != name]
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
+    headers = [header for header in client.headers() if header[0] != name]
     at = 0 if name.startswith(":") else len(headers)
     headers.insert(at, (name, value))
-    (response,) = bench.of(bench.ask(message(PUT), headers), h2.events.ResponseReceived)
+    (response,) = client.events_of(client.request(message(PUT), headers), h2.events.ResponseReceived)
     found = dict(response.headers)
     assert found[":status"] == http_status
     assert found["grpc-status"] == str(code)
@@ -204,19 +204,19 @@ def watch(number: int) -> rpc_pb2.WatchRequest:
 
 
 async def test_a_stream_has_messages_in_both_directions() -> None:
-    bench = Bench(methods.WATCH, _echo)
-    call = bench.begin(watch(1), watch(2))
-    await bench.turn()
-    bench.h2.send_data(call, message(watch(3))[:4])
-    await bench.turn()
-    bench.h2.send_data(call, message(watch(3))[4:], end_stream=True)
-    await bench.turn()
-    assert [each.watch_id for each in bench.answers(call, rpc_pb2.WatchResponse)] == [1, 2, 3]
-    assert bench.status(call) == (0, "")
-    assert not bench.connection.streams
+    client = GrpcClient(methods.WATCH, _echo)
+    call = client.start_stream(watch(1), watch(2))
+    await client.run_loop()
+    client.h2.send_data(call, message(watch(3))[:4])
+    await client.run_loop()
+    client.h2.send_data(call, message(watch(3))[4:], end_stream=True)
+    await client.run_loop()
+    assert [response.watch_id for response in client.responses(call, rpc_pb2.WatchResponse)] == [1, 2, 3]
+    assert client.status(call) == (0, "")
+    assert not client.connection.streams
 
 
-async def _two_answers(ctx: Context, stream: CallStream) -> None:
+async def _two_responses(ctx: Context, stream: CallStream) -> None:
     await stream.send(EVENT)
     await stream.receive()
     await stream.send(EVENT)
@@ -224,19 +224,19 @@ async def _two_answers(ctx: Context, stream: CallStream) -> None:
 
 @pytest.mark.parametrize("waits_for", ["room", "request"])
 async def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -> None:
-    bench = Bench(methods.WATCH, _two_answers)
+    client = GrpcClient(methods.WATCH, _two_responses)
     if waits_for == "room":
-        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 3})
-    call = bench.begin()
-    await bench.turn()
-    bench.table.end_streams(statuses.STOPPED)
-    await bench.turn()
+        client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 3})
+    call = client.start_stream()
+    await client.run_loop()
+    client.table.end_streams(statuses.STOPPED)
+    await client.run_loop()
     if waits_for == "room":
-        assert bench.status(call) is None
-        bench.h2.increment_flow_control_window(1000, call)
-        await bench.turn()
-    assert bench.answers(call, rpc_pb2.WatchResponse) == [EVENT]
-    assert bench.status(call) == tuple(statuses.STOPPED)
+        assert client.status(call) is None
+        client.h2.increment_flow_control_window(1000, call)
+        await client.run_loop()
+    assert client.responses(call, rpc_pb2.WatchResponse) == [EVENT]
+    assert client.status(call) == tuple(statuses.STOPPED)
 
 
 async def test_a_handler_waits_for_the_flow_control_window() -> None:
@@ -247,15 +247,15 @@ async def test_a_handler_waits_for_the_flow_control_window() -> None:
             await stream.send(rpc_pb2.WatchResponse(watch_id=number + 1))
             sent.append(number)
 
-    bench = Bench(methods.WATCH, handler)
-    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 16})
-    call = bench.begin()
-    await bench.turn()
+    client = GrpcClient(methods.WATCH, handler)
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 16})
+    call = client.start_stream()
+    await client.run_loop()
     assert sent == [0, 1]
-    bench.h2.increment_flow_control_window(1000, call)
-    await bench.turn(20)
-    assert len(bench.answers(call, rpc_pb2.WatchResponse)) == 10
-    assert bench.status(call) == (0, "")
+    client.h2.increment_flow_control_window(1000, call)
+    await client.run_loop(20)
+    assert len(client.responses(call, rpc_pb2.WatchResponse)) == 10
+    assert client.status(call) == (0, "")
 
 
 async def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
@@ -264,14 +264,14 @@ async def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
     async def handler(ctx: Context, stream: CallStream) -> None:
         await asyncio.Event().wait()
 
-    bench = Bench(methods.WATCH, handler)
-    call = bench.begin()
+    client = GrpcClient(methods.WATCH, handler)
+    call = client.start_stream()
     body = message(b"x" * 900) * 10
-    while bench.h2.local_flow_control_window(call) > len(body):
-        bench.h2.send_data(call, body)
-        bench.exchange()
-    await bench.turn()
-    assert bench.h2.local_flow_control_window(call) < len(body)
+    while client.h2.local_flow_control_window(call) > len(body):
+        client.h2.send_data(call, body)
+        client.exchange()
+    await client.run_loop()
+    assert client.h2.local_flow_control_window(call) < len(body)
 
 
 async def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
@@ -286,48 +286,48 @@ async def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
                 await stream.send(EVENT)
             raise
 
-    bench = Bench(methods.WATCH, handler)
-    call = bench.begin()
-    await bench.turn()
-    bench.h2.reset_stream(call, 8)
-    await bench.turn()
+    client = GrpcClient(methods.WATCH, handler)
+    call = client.start_stream()
+    await client.run_loop()
+    client.h2.reset_stream(call, 8)
+    await client.run_loop()
     assert ended == ["cancelled"]
-    assert bench.codes == {statuses.CANCELLED: 1}
+    assert client.codes == {statuses.CANCELLED: 1}
 
 
 async def test_a_stream_ends_at_its_deadline() -> None:
-    bench = Bench(methods.WATCH, _echo)
-    call = bench.begin(more=[("grpc-timeout", "1n")])
-    while bench.status(call) is None:
-        await bench.turn()
-    assert bench.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
+    client = GrpcClient(methods.WATCH, _echo)
+    call = client.start_stream(more=[("grpc-timeout", "1n")])
+    while client.status(call) is None:
+        await client.run_loop()
+    assert client.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 async def test_a_stream_whose_deadline_passes_before_it_begins_is_answered() -> None:
-    bench = Bench(methods.WATCH, _echo)
-    call = bench.begin(more=[("grpc-timeout", "1S")])
-    stream = bench.connection.streams[call]
+    client = GrpcClient(methods.WATCH, _echo)
+    call = client.start_stream(more=[("grpc-timeout", "1S")])
+    stream = client.connection.streams[call]
     assert isinstance(stream, StreamCall)
     stream._cancel()  # as its timer does, which uvloop runs before new tasks
-    await bench.turn()
-    assert bench.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
+    await client.run_loop()
+    assert client.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 async def test_a_stream_request_that_is_too_large() -> None:
-    bench = Bench(methods.WATCH, _echo)
-    call = bench.begin(watch(1), b"x" * 5000)
-    await bench.turn()
-    assert len(bench.answers(call, rpc_pb2.WatchResponse)) == 1
-    found = bench.status(call)
+    client = GrpcClient(methods.WATCH, _echo)
+    call = client.start_stream(watch(1), b"x" * 5000)
+    await client.run_loop()
+    assert len(client.responses(call, rpc_pb2.WatchResponse)) == 1
+    found = client.status(call)
     assert found is not None
     assert found[0] == statuses.RESOURCE_EXHAUSTED
 
 
 async def test_a_server_stream_needs_a_request() -> None:
-    bench = Bench(methods.KV_RANGE_STREAM, _echo)
-    call = bench.ask(b"", bench.headers())
-    await bench.turn()
-    assert bench.status(call) == (statuses.INTERNAL, "the last request is incomplete")
+    client = GrpcClient(methods.KV_RANGE_STREAM, _echo)
+    call = client.request(b"", client.headers())
+    await client.run_loop()
+    assert client.status(call) == (statuses.INTERNAL, "the last request is incomplete")
 
 
 async def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(
@@ -337,14 +337,14 @@ async def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(
     monkeypatch.setattr("coord.server.transport.grpc_calls._SMALL_BUFFER_BYTES", 100)
     large = message(rpc_pb2.PutRequest(key=b"k" * 900))
 
-    bench = Bench(methods.KV_PUT, lambda ctx, request: Pending())
-    first, second, executed, small, newest = calls = [bench.begin() for _ in range(5)]
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: Pending())
+    first, second, executed, small, newest = calls = [client.start_stream() for _ in range(5)]
     for call in calls:
-        bench.h2.send_data(call, large[:50] if call == small else large[:-1])
-    bench.h2.send_data(executed, large[-1:], end_stream=True)
-    await bench.turn()
-    assert [bench.status(call) for call in (first, second, executed, small)] == [None] * 4
-    assert bench.status(newest) == tuple(statuses.TOO_MANY_REQUESTS)
+        client.h2.send_data(call, large[:50] if call == small else large[:-1])
+    client.h2.send_data(executed, large[-1:], end_stream=True)
+    await client.run_loop()
+    assert [client.status(call) for call in (first, second, executed, small)] == [None] * 4
+    assert client.status(newest) == tuple(statuses.TOO_MANY_REQUESTS)
 
 
 async def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_to_read(
@@ -354,50 +354,50 @@ async def test_large_responses_to_writes_are_dropped_while_their_client_has_too_
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 1000)
     applied: Pending[bytes] = Pending()
 
-    bench = Bench(methods.KV_PUT, lambda ctx, request: applied)
-    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-    calls = [bench.call(PUT) for _ in range(3)]
+    client = GrpcClient(methods.KV_PUT, lambda ctx, request: applied)
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    calls = [client.call(PUT) for _ in range(3)]
     applied.resolve(bytes(5000))
-    await bench.turn()
-    assert [bench.status(call) for call in calls] == [None, None, tuple(_TOO_SLOW)]
+    await client.run_loop()
+    assert [client.status(call) for call in calls] == [None, None, tuple(_TOO_SLOW)]
 
 
 async def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
 
-    bench = Bench(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000))
-    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-    first = bench.begin()
-    second = bench.begin()
-    await bench.turn()
-    assert bench.status(first) is None
-    assert bench.status(second) == tuple(_TOO_SLOW)
-    bench.h2.reset_stream(first)
-    third = bench.begin()
-    await bench.turn()
-    assert bench.status(third) is None
+    client = GrpcClient(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000))
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    first = client.start_stream()
+    second = client.start_stream()
+    await client.run_loop()
+    assert client.status(first) is None
+    assert client.status(second) == tuple(_TOO_SLOW)
+    client.h2.reset_stream(first)
+    third = client.start_stream()
+    await client.run_loop()
+    assert client.status(third) is None
 
 
-def alive(kind: type[Any]) -> list[int]:
+def live_objects(kind: type[Any]) -> list[int]:
     # isinstance reads `__class__`, which evaluates the lazy objects that Django's tests leave behind.
-    return [id(each) for each in gc.get_objects() if issubclass(type(each), kind)]
+    return [id(instance) for instance in gc.get_objects() if issubclass(type(instance), kind)]
 
 
 @pytest.mark.parametrize("begins", [False, True])
 async def test_a_cancelled_stream_has_no_reference_cycles(begins: bool) -> None:
     """Otherwise the timer of a stream that was cancelled before it began would keep it in memory until its deadline."""
 
-    bench = Bench(methods.WATCH, _echo)
+    client = GrpcClient(methods.WATCH, _echo)
     gc.collect()
     gc.disable()
     try:
-        call = bench.begin(more=[("grpc-timeout", "99999999H")])
-        assert len(alive(StreamCall)) == 1
+        call = client.start_stream(more=[("grpc-timeout", "99999999H")])
+        assert len(live_objects(StreamCall)) == 1
         if begins:
-            await bench.turn()
-        bench.h2.reset_stream(call)
-        await bench.turn()
-        assert not alive(StreamCall)
+            await client.run_loop()
+        client.h2.reset_stream(call)
+        await client.run_loop()
+        assert not live_objects(StreamCall)
     finally:
         gc.enable()
 
@@ -410,41 +410,41 @@ def _renewal(lease: int) -> rpc_pb2.LeaseKeepAliveRequest:
 
 
 def _renewed(requests: list[Any]) -> list[bytes]:
-    return [rpc_pb2.LeaseKeepAliveResponse(ID=each.ID).SerializeToString() for each in requests]
+    return [rpc_pb2.LeaseKeepAliveResponse(ID=request.ID).SerializeToString() for request in requests]
 
 
-def _renewed_ids(bench: Bench, call: int) -> list[int]:
-    return [each.ID for each in bench.answers(call, rpc_pb2.LeaseKeepAliveResponse)]
+def _renewed_ids(client: GrpcClient, call: int) -> list[int]:
+    return [response.ID for response in client.responses(call, rpc_pb2.LeaseKeepAliveResponse)]
 
 
 async def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
-    call = bench.call(_renewal(1))
-    assert _renewed_ids(bench, call) == [1]
-    await bench.turn()
-    assert bench.status(call) == (statuses.OK, "")
-    assert bench.codes == {statuses.OK: 1}
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = client.call(_renewal(1))
+    assert _renewed_ids(client, call) == [1]
+    await client.run_loop()
+    assert client.status(call) == (statuses.OK, "")
+    assert client.codes == {statuses.OK: 1}
 
 
 @pytest.mark.parametrize("same_call", [True, False])
 async def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
-    call = bench.begin(_renewal(1))
-    other = bench.begin()
-    bench.h2.end_stream(call)
-    bench.h2.reset_stream(call if same_call else other, frames.CANCEL)
-    last = bench.call(_renewal(2))
-    assert bench.codes == {statuses.CANCELLED: 1, statuses.OK: 1 if same_call else 2}
-    assert _renewed_ids(bench, last) == [2]
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = client.start_stream(_renewal(1))
+    other = client.start_stream()
+    client.h2.end_stream(call)
+    client.h2.reset_stream(call if same_call else other, frames.CANCEL)
+    last = client.call(_renewal(2))
+    assert client.codes == {statuses.CANCELLED: 1, statuses.OK: 1 if same_call else 2}
+    assert _renewed_ids(client, last) == [2]
 
 
 async def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() -> None:
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
-    call = bench.begin()
-    bench.h2.send_data(call, message(_renewal(1)), end_stream=True)
-    bench.h2.reset_stream(call, frames.CANCEL)
-    bench.exchange()
-    assert bench.codes == {statuses.OK: 1}
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = client.start_stream()
+    client.h2.send_data(call, message(_renewal(1)), end_stream=True)
+    client.h2.reset_stream(call, frames.CANCEL)
+    client.exchange()
+    assert client.codes == {statuses.OK: 1}
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -461,21 +461,21 @@ async def test_requests_are_answered_in_order_however_they_are_split_and_delayed
         delayed.append(lambda: later.resolve(responses))
         return later
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
-    call = bench.begin()
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+    call = client.start_stream()
     leases = list(range(1, 100))
-    data = b"".join(message(_renewal(each)) for each in leases)
+    data = b"".join(message(_renewal(lease)) for lease in leases)
     size = len(message(_renewal(1)))
-    while data or len(_renewed_ids(bench, call)) < len(leases):
+    while data or len(_renewed_ids(client, call)) < len(leases):
         at = random.choice((0, 1, size, size, size, size, 3 * size, len(data) % size))
-        bench.h2.send_data(call, data[:at])
+        client.h2.send_data(call, data[:at])
         data = data[at:]
-        bench.exchange()
+        client.exchange()
         if delayed and random.random() < 0.8:
             delayed.pop()()
-        await bench.turn(random.randrange(3))
-        assert not bench.broken
-    assert _renewed_ids(bench, call) == leases
+        await client.run_loop(random.randrange(3))
+        assert not client.handler_errors
+    assert _renewed_ids(client, call) == leases
 
 
 async def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
@@ -483,51 +483,51 @@ async def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
     batches: list[list[int]] = []
 
     def handler(ctx: Context, requests: list[Any]) -> Any:
-        batches.append([each.ID for each in requests])
+        batches.append([request.ID for request in requests])
         return _renewed(requests[:2]) if first.done else first
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
-    call = bench.begin(*map(_renewal, (1, 2, 3, 4)))
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+    call = client.start_stream(*map(_renewal, (1, 2, 3, 4)))
     first.resolve(_renewed([_renewal(1)]))
-    await bench.turn()
+    await client.run_loop()
     assert batches == [[1], [2, 3, 4], [4]]
-    assert _renewed_ids(bench, call) == [1, 2, 3, 4]
+    assert _renewed_ids(client, call) == [1, 2, 3, 4]
 
 
 async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
     first: Pending[list[bytes]] = Pending()
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first)
-    call = bench.begin(_renewal(1), _renewal(2))
-    stream = bench.connection.streams[call]
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first)
+    call = client.start_stream(_renewal(1), _renewal(2))
+    stream = client.connection.streams[call]
     assert isinstance(stream, BatchedCall)
     stream.refuse(statuses.TOO_MANY_REQUESTS)
     first.resolve(_renewed([_renewal(1)]))
-    bench.h2.send_data(call, message(_renewal(3)))
-    bench.exchange()
-    await bench.turn()
-    assert _renewed_ids(bench, call) == [1]
-    assert bench.codes == {statuses.TOO_MANY_REQUESTS.code: 1}
+    client.h2.send_data(call, message(_renewal(3)))
+    client.exchange()
+    await client.run_loop()
+    assert _renewed_ids(client, call) == [1]
+    assert client.codes == {statuses.TOO_MANY_REQUESTS.code: 1}
 
 
 async def test_requests_wait_while_a_response_is_unsent() -> None:
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
-    bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
-    call = bench.begin(*map(_renewal, (1, 2, 3)))
-    bench.h2.increment_flow_control_window(1000, call)
-    await bench.turn()
-    assert _renewed_ids(bench, call) == [1, 2, 3]
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    call = client.start_stream(*map(_renewal, (1, 2, 3)))
+    client.h2.increment_flow_control_window(1000, call)
+    await client.run_loop()
+    assert _renewed_ids(client, call) == [1, 2, 3]
 
 
 async def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_calls, "_BATCH_REQUESTS", 1)
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
-    call = bench.begin()
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    call = client.start_stream()
     request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
     for _ in range(STREAM_WINDOW // len(request) + 1):
-        bench.h2.send_data(call, request)  # raises an exception if the window is closed
-        bench.exchange()
+        client.h2.send_data(call, request)  # raises an exception if the window is closed
+        client.exchange()
 
 
 async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
@@ -537,14 +537,14 @@ async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
         batches.append(Pending())
         return batches[-1]
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
-    call = bench.begin(_renewal(1))
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+    call = client.start_stream(_renewal(1))
     request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
     for _ in range(STREAM_WINDOW // len(request) + 1):
-        bench.h2.send_data(call, request)  # raises an exception if the window is closed
-        bench.exchange()
+        client.h2.send_data(call, request)  # raises an exception if the window is closed
+        client.exchange()
         batches.pop().resolve([b""])
-        await bench.turn()
+        await client.run_loop()
 
 
 async def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -555,10 +555,10 @@ async def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.Mon
         sizes.append(len(requests))
         return Pending()
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, handler)
-    for call in [bench.begin() for _ in range(20)]:
-        bench.h2.send_data(call, message(_renewal(1)) * 100)
-    bench.exchange()
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+    for call in [client.start_stream() for _ in range(20)]:
+        client.h2.send_data(call, message(_renewal(1)) * 100)
+    client.exchange()
     assert sizes == [5] * 20
 
 
@@ -571,29 +571,29 @@ async def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: 
             cancelled.append(True)
             self.fail(asyncio.CancelledError())
 
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: Batch())
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: Batch())
     gc.collect()
     gc.disable()
     try:
         timeout = "1n" if code == statuses.DEADLINE_EXCEEDED else "9H"
-        call = bench.begin(_renewal(1), more=[("grpc-timeout", timeout)])
+        call = client.start_stream(_renewal(1), more=[("grpc-timeout", timeout)])
         if code == statuses.CANCELLED:
-            bench.h2.reset_stream(call)
+            client.h2.reset_stream(call)
         elif code == statuses.STOPPED.code:
-            bench.table.end_streams(statuses.STOPPED)
-        await bench.turn()
-        assert not alive(BatchedCall)
+            client.table.end_streams(statuses.STOPPED)
+        await client.run_loop()
+        assert not live_objects(BatchedCall)
     finally:
         gc.enable()
     assert cancelled == [True]
-    assert bench.codes == {code: 1}
-    assert bench.broken == []
-    assert code == statuses.CANCELLED or (bench.status(call) or (0, ""))[0] == code
+    assert client.codes == {code: 1}
+    assert client.handler_errors == []
+    assert code == statuses.CANCELLED or (client.status(call) or (0, ""))[0] == code
 
 
 async def test_a_batched_call_is_checked_when_it_opens() -> None:
-    bench = Bench(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
-    bench.table.serving = False
-    call = bench.begin()
-    assert bench.status(call) == (statuses.STOPPED.code, statuses.STOPPED.text)
-    assert not bench.connection.streams
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+    client.table.serving = False
+    call = client.start_stream()
+    assert client.status(call) == (statuses.STOPPED.code, statuses.STOPPED.text)
+    assert not client.connection.streams

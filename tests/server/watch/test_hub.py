@@ -12,12 +12,12 @@ from coord.server.storage.backend import Bucket
 from coord.server.watch.catch_up import BYTES_PER_RESPONSE
 from coord.server.watch.stream import NO_DELETE
 from tests.server.invariants import check_hub
-from tests.server.watch.watching import Watched, create, responses, summaries
+from tests.server.watch.watching import WatchedStore, create, responses, summaries
 
 
 @pytest.fixture
 def watched():
-    return Watched()
+    return WatchedStore()
 
 
 # --- create
@@ -150,8 +150,8 @@ def test_a_step_is_bounded_for_keys_with_long_histories(watched, keys):
     stream = watched.open()
     stream.create(create(b"k", b"l", start_revision=2))
     assert max(watched.hub.catch_up()) <= 2 * STEP
-    heard = [event.kv.mod_revision for response in responses(stream) for event in response.events]
-    assert heard == list(range(2, 2 + rounds * keys))
+    received = [event.kv.mod_revision for response in responses(stream) for event in response.events]
+    assert received == list(range(2, 2 + rounds * keys))
 
 
 def test_few_changes_in_a_busy_store_are_found_without_reading_all_revisions(watched):
@@ -196,7 +196,7 @@ def test_catching_up_serves_all_watchers_in_turn(watched):
 
 @pytest.mark.parametrize(("start", "expected"), [(0, [2, 3, 4, 5, 6]), (3, [3, 4, 5, 6]), (4, [4, 5, 6]), (6, [6])])
 def test_a_watcher_keeps_its_start_revision_when_a_snapshot_is_installed(watched, start, expected):
-    leader = Watched()
+    leader = WatchedStore()
     stream = watched.open()
     stream.create(create(b"k", start_revision=start))
     for _ in range(2):

@@ -21,24 +21,24 @@ def wants(key: bytes, start: bytes, end: bytes | None) -> bool:
 def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
     rng = random.Random(seed)
     index: WatcherIndex[int] = WatcherIndex()
-    there: dict[int, tuple[bytes, bytes | None]] = {}
+    watchers: dict[int, tuple[bytes, bytes | None]] = {}
     for number in range(300):
-        if there and rng.random() < 0.4:
-            gone = rng.choice(sorted(there))
-            index.remove(gone, *there.pop(gone))
+        if watchers and rng.random() < 0.4:
+            gone = rng.choice(sorted(watchers))
+            index.remove(gone, *watchers.pop(gone))
         else:
             start, other = sorted(rng.sample(KEYS, 2))
-            there[number] = start, rng.choice([b"", None, other, other])
-            index.add(number, *there[number])
+            watchers[number] = start, rng.choice([b"", None, other, other])
+            index.add(number, *watchers[number])
         check_watcher_index(index)
         key = rng.choice(KEYS)
         assert sorted(one for group in index.matching(key) for one in group) == [
-            one for one in sorted(there) if wants(key, *there[one])
+            one for one in sorted(watchers) if wants(key, *watchers[one])
         ]
         keys = rng.sample(KEYS, rng.choice((1, 3)))
         assert index.may_match(keys) or not any(map(index.matching, keys))
         assert index.may_match([key]) == bool(index.matching(key))
-    assert index.count == len(there)
+    assert index.count == len(watchers)
 
 
 def test_a_thousand_other_watchers_need_few_comparisons():

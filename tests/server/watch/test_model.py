@@ -19,19 +19,19 @@ from coord.server.storage.backend import Bucket
 from coord.server.watch.stream import NO_DELETE, NO_PUT, WatchQuota, WatchStream
 from tests.server.invariants import check_hub
 from tests.server.mvcc.reference import LoggedChange, Reference
-from tests.server.watch.watching import Watched
+from tests.server.watch.watching import WatchedStore
 
 KEYS = [b"a/1", b"a/2", b"b/1", b"b/2", b"c"]
 RANGES = [(b"a/1", b""), (b"c", b""), (b"a/", b"a0"), (b"", b"\0"), (b"b", b"\0"), (b"b/", b"b0"), (b"a/1", b"c")]
 
 
-class Expected:
+class ClientWatcher:
     """One watcher as its client sees it."""
 
     def __init__(self, request: WatchCreateRequest, revision: int) -> None:
         self.request = request
         self.first = request.start_revision or revision + 1
-        self.heard: list[tuple[int, bytes, bool, bytes | None]] = []
+        self.received: list[tuple[int, bytes, bool, bytes | None]] = []
         self.created = self.canceled = False
         self.fragments: list[tuple[int, bytes, bool, bytes | None]] = []
         self.last_revision = 0
@@ -44,7 +44,7 @@ class Expected:
         kind = NO_DELETE if change.deleted else NO_PUT
         return inside and change.main >= self.first and kind not in self.request.filters
 
-    def hear(self, response: WatchResponse) -> None:
+    def receive(self, response: WatchResponse) -> None:
         assert not self.canceled, "an event after the end"
         if response.canceled:
             self.canceled = True
@@ -69,17 +69,17 @@ class Expected:
         self.fragments = []
         assert events[0][0] > self.last_revision, "a revision in two responses, or out of order"
         self.last_revision = events[-1][0]
-        self.heard += events
+        self.received += events
 
 
-class World:
+class Simulation:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.watched = Watched(max_response_bytes=300)
+        self.watched = WatchedStore(max_response_bytes=300)
         self.quota = WatchQuota()
         self.reference = Reference()
-        self.clients: dict[WatchStream, dict[int, Expected]] = {}
-        self.ended: list[Expected] = []
+        self.clients: dict[WatchStream, dict[int, ClientWatcher]] = {}
+        self.ended: list[ClientWatcher] = []
         self.marks: set[int] = set()
         self.compaction = compact_steps(self.watched.store)
         self.publishing = self.watched.hub.publish()
@@ -139,7 +139,7 @@ class World:
         request.fragment = self.random.random() < 0.4
         if self.random.random() < 0.2:
             request.filters.append(self.random.choice([WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE]))
-        self.clients[stream][stream.create(request)] = Expected(request, revision)
+        self.clients[stream][stream.create(request)] = ClientWatcher(request, revision)
 
     def cancel(self) -> None:
         stream = self.some_stream()
@@ -160,9 +160,9 @@ class World:
             encoded = stream.pop()
             if encoded is None:
                 return
-            self.hear(stream, WatchResponse.FromString(encoded))
+            self.receive(stream, WatchResponse.FromString(encoded))
 
-    def hear(self, stream: WatchStream, response: WatchResponse) -> None:
+    def receive(self, stream: WatchStream, response: WatchResponse) -> None:
         if response.created:
             self.clients[stream][response.watch_id].created = True
             return
@@ -172,7 +172,7 @@ class World:
                     expected.progress = response.header.revision
                     self.check(expected, up_to=expected.progress)
             return
-        self.clients[stream][response.watch_id].hear(response)
+        self.clients[stream][response.watch_id].receive(response)
 
     def catch_up(self) -> None:
         for _ in range(self.random.choice([1, 5, 50])):
@@ -205,7 +205,7 @@ class World:
             before = sum(len(stream) for stream in self.clients)
             for stream in self.clients:
                 while (encoded := stream.pop()) is not None:
-                    self.hear(stream, WatchResponse.FromString(encoded))
+                    self.receive(stream, WatchResponse.FromString(encoded))
             if not before and not self.watched.hub.lagging:
                 break
         for clients in self.clients.values():
@@ -217,16 +217,16 @@ class World:
             stream.close()
         assert vars(self.quota) == vars(WatchQuota())
 
-    def check(self, expected: Expected, *, up_to: int) -> None:
+    def check(self, expected: ClientWatcher, *, up_to: int) -> None:
         """Check that the received events match the history, in order and with none missing up to a revision."""
-        heard = {one[:3] for one in expected.heard}
+        received = {one[:3] for one in expected.received}
         wanted = [
             change
             for change in self.reference.log
             if expected.wants(change)
-            and ((change.main, change.key, change.deleted) in heard or self.must_be_heard(change))
+            and ((change.main, change.key, change.deleted) in received or self.must_be_received(change))
         ]
-        for change, (main, key, deleted, previous) in zip(wanted, expected.heard, strict=False):
+        for change, (main, key, deleted, previous) in zip(wanted, expected.received, strict=False):
             assert main == change.main
             assert key == change.key
             assert deleted == change.deleted
@@ -235,10 +235,10 @@ class World:
                 assert previous == change.previous
             elif expected.request.prev_kv and change.main > self.reference.compacted:
                 assert change.previous is None or (not change.deleted and is_creation(change.record))
-        assert len(expected.heard) <= len(wanted)
-        assert [change.main for change in wanted[len(expected.heard) :] if change.main <= up_to] == []
+        assert len(expected.received) <= len(wanted)
+        assert [change.main for change in wanted[len(expected.received) :] if change.main <= up_to] == []
 
-    def must_be_heard(self, change: LoggedChange) -> bool:
+    def must_be_received(self, change: LoggedChange) -> bool:
         """If a key changes twice in the compaction revision itself, only the later change survives."""
         if change.main not in self.marks:
             return True
@@ -253,8 +253,8 @@ def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
     monkeypatch.setattr("coord.server.watch.catch_up._UNITS_PER_CHANGE", 1 + seed % 4)
     monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 300 if seed % 5 < 2 else 1 << 20)
-    world = World(seed)
+    simulation = Simulation(seed)
     for _ in range(500):
-        world.step()
-    world.finish()
-    assert sum(1 for _ in world.watched.backend.scan(Bucket.KEY)) <= len(world.reference.log)
+        simulation.step()
+    simulation.finish()
+    assert sum(1 for _ in simulation.watched.backend.scan(Bucket.KEY)) <= len(simulation.reference.log)

@@ -1,12 +1,12 @@
 """The quota that the watch streams of one connection share. `test_model.py` shows that it loses no event."""
 
 from coord.server.watch.stream import TOO_MANY_WATCHERS, WatchQuota
-from tests.server.watch.watching import Watched, create, responses
+from tests.server.watch.watching import WatchedStore, create, responses
 
 
 def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypatch):
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 100_000)
-    watched = Watched()
+    watched = WatchedStore()
     quota = WatchQuota()
     *_, healthy = streams = [watched.open(quota) for _ in range(20)]
     for stream in streams:
@@ -14,13 +14,13 @@ def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypat
         responses(stream)
     for _ in range(50):
         revision = watched.put(b"key", b"x" * 1000)
-        assert [each.events[0].kv.mod_revision for each in responses(healthy)] == [revision]
+        assert [response.events[0].kv.mod_revision for response in responses(healthy)] == [revision]
     assert quota.queued_bytes < 100_000
 
 
 def test_watchers_are_refused_until_others_end(monkeypatch):
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_WATCHER_BYTES", 1000)
-    watched = Watched()
+    watched = WatchedStore()
     quota = WatchQuota()
     first = watched.open(quota)
     second = watched.open(quota)
@@ -28,4 +28,4 @@ def test_watchers_are_refused_until_others_end(monkeypatch):
     second.create(create(b"key"))
     first.close()
     second.create(create(b"key"))
-    assert [each.cancel_reason for each in responses(second)] == [TOO_MANY_WATCHERS, ""]
+    assert [response.cancel_reason for response in responses(second)] == [TOO_MANY_WATCHERS, ""]

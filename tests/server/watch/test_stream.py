@@ -5,28 +5,28 @@ from __future__ import annotations
 import pytest
 
 from coord.server.watch.stream import QUEUE_RESPONSES
-from tests.server.watch.watching import Watched, create, responses, summaries
+from tests.server.watch.watching import WatchedStore, create, responses, summaries
 
 
 @pytest.fixture
 def watched():
-    return Watched()
+    return WatchedStore()
 
 
 # --- slow readers
 
 
-def test_a_full_stream_costs_nobody_else_and_catches_up(watched):
+def test_a_full_stream_delays_no_other_and_catches_up(watched):
     slow = watched.open()
     quick = watched.open()
     slow.create(create(b"k"))
     quick.create(create(b"k"))
-    heard = []
+    received = []
     for _ in range(300):
         watched.put(b"k")
-        heard += [event.kv.mod_revision for response in responses(quick) for event in response.events]
+        received += [event.kv.mod_revision for response in responses(quick) for event in response.events]
         watched.settle()
-    assert heard == list(range(2, 302))
+    assert received == list(range(2, 302))
     assert len(slow) == QUEUE_RESPONSES
     assert watched.hub.statistics()["slow_watchers"] == 1
     late: list[int] = []
@@ -50,13 +50,13 @@ def test_watchers_of_a_stuck_reader_keep_no_batches(watched):
     assert stream.full
     assert len(stream.blocked) == QUEUE_RESPONSES + 50
     assert not any(watcher.batch for watcher in stream.watchers.values())
-    heard: dict[int, list[int]] = {}
+    received: dict[int, list[int]] = {}
     while len(stream):
         for response in responses(stream):
-            heard.setdefault(response.watch_id, []).extend(event.kv.mod_revision for event in response.events)
+            received.setdefault(response.watch_id, []).extend(event.kv.mod_revision for event in response.events)
         watched.settle()
-    assert all(revisions == list(range(2, 52)) for revisions in heard.values())
-    assert len(heard) == QUEUE_RESPONSES + 50
+    assert all(revisions == list(range(2, 52)) for revisions in received.values())
+    assert len(received) == QUEUE_RESPONSES + 50
 
 
 def test_streams_that_wait_with_the_same_event_share_it(watched):
@@ -91,7 +91,7 @@ def test_responses_to_requests_are_queued_even_when_the_stream_is_full(watched):
 
 
 def test_every_fragment_is_below_the_limit_unless_one_event_is_not():
-    watched = Watched(max_response_bytes=1000)
+    watched = WatchedStore(max_response_bytes=1000)
     stream = watched.open()
     stream.create(create(b"a", b"z", fragment=True))
     for number in range(30):

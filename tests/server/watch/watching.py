@@ -21,7 +21,7 @@ def header(revision: int) -> bytes:
     return b"\n" + varint(len(text)) + text
 
 
-class Watched:
+class WatchedStore:
     """A store with a watch hub."""
 
     def __init__(self, *, max_response_bytes: int = 1 << 21) -> None:

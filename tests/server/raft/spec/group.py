@@ -16,7 +16,7 @@ FOLLOWER = Role.FOLLOWER
 PRE_CANDIDATE = Role.PRE_CANDIDATE
 CANDIDATE = Role.CANDIDATE
 LEADER = Role.LEADER
-E = 10
+ELECTION_TICKS = 10
 """Ticks per election timeout."""
 
 
@@ -69,7 +69,7 @@ class Member:
 
     # --- disk
 
-    def take(self) -> Ready:
+    def take_ready(self) -> Ready:
         """Take a Ready without processing it. Pass it to `finish` later."""
         return self.node.ready()
 
@@ -81,7 +81,7 @@ class Member:
         if ready.hard_state is not None:
             self.storage.set_hard_state(ready.hard_state)
 
-    def finish(self, ready: Ready) -> list[Message]:
+    def finish_ready(self, ready: Ready) -> list[Message]:
         """Persist and apply a Ready, and call advance. Return the messages to send."""
         self.persist(ready)
         for entry in ready.committed:
@@ -92,11 +92,11 @@ class Member:
         self.node.advance()
         return [*ready.messages, *ready.messages_after_sync]
 
-    def work(self) -> list[Message]:
+    def process_ready(self) -> list[Message]:
         """Process all Readys. Return the messages to send."""
         sent = []
         while self.node.has_ready():
-            sent += self.finish(self.take())
+            sent += self.finish_ready(self.take_ready())
         return sent
 
     def compact(self, index: int) -> None:
@@ -127,52 +127,52 @@ class Member:
         log = self.core.log
         return log.entries(log.first_index, log.last_index + 1, 1 << 60)
 
-    def data(self) -> list[bytes]:
+    def applied_data(self) -> list[bytes]:
         """Return the applied data, without the empty entries at the start of each term."""
         return [entry.data for entry in self.applied if entry.data and entry.kind == NORMAL]
 
-    def peer(self, id: int) -> Any:  # noqa: A002 - named like the field of `Settings`
+    def progress(self, id: int) -> Any:  # noqa: A002 - named like the field of `Settings`
         """Return the progress of a member, as the leader knows it."""
         return self.core.tracker.progress[id]
 
     # --- input
 
-    def hear(self, kind: Kind, sender: int, term: int | None = None, **fields: Any) -> list[Message]:
+    def receive(self, kind: Kind, sender: int, term: int | None = None, **fields: Any) -> list[Message]:
         """Receive a message, by default in the current term. Return the messages to send."""
-        self.tell(kind, sender, term, **fields)
-        return self.work()
+        self.step(kind, sender, term, **fields)
+        return self.process_ready()
 
-    def tell(self, kind: Kind, sender: int, term: int | None = None, **fields: Any) -> None:
+    def step(self, kind: Kind, sender: int, term: int | None = None, **fields: Any) -> None:
         """Receive a message without processing any Ready."""
         self.node.step(Message(kind, self.id, sender, self.term if term is None else term, **fields))
 
     def follow(self, leader: int, term: int) -> Member:
         """Receive a heartbeat from `leader` in `term`."""
-        self.hear(Kind.HEARTBEAT, leader, term)
+        self.receive(Kind.HEARTBEAT, leader, term)
         return self
 
-    def lead(self) -> Member:
+    def win_election(self) -> Member:
         """Win an election with the votes of all others. They respond to nothing else."""
         self.node.campaign()
-        self.work()
+        self.process_ready()
         for voter in sorted(self.core.tracker.config.voters - {self.id}):
             if self.role is PRE_CANDIDATE:
-                self.hear(Kind.PRE_VOTE_RESP, voter, self.term + 1)
+                self.receive(Kind.PRE_VOTE_RESP, voter, self.term + 1)
         for voter in sorted(self.core.tracker.config.voters - {self.id}):
             if self.role is CANDIDATE:
-                self.hear(Kind.VOTE_RESP, voter)
-        self.work()
+                self.receive(Kind.VOTE_RESP, voter)
+        self.process_ready()
         assert self.role is LEADER
         return self
 
     def ack(self, sender: int, index: int | None = None) -> list[Message]:
         """Receive an acknowledgement from `sender` up to `index`, by default for the whole log."""
-        return self.hear(Kind.APP_RESP, sender, index=self.core.log.last_index if index is None else index)
+        return self.receive(Kind.APP_RESP, sender, index=self.core.log.last_index if index is None else index)
 
     def propose(self, data: bytes = b"x") -> list[Message]:
         """Make a proposal, which must be accepted. Return the messages to send."""
         assert self.node.propose(data)
-        return self.work()
+        return self.process_ready()
 
     def change(self, one: tuple[ChangeKind, int]) -> bool:
         """Propose a configuration change."""
@@ -182,7 +182,7 @@ class Member:
         sent = []
         for _ in range(count):
             self.node.tick()
-            sent += self.work()
+            sent += self.process_ready()
         return sent
 
 
@@ -190,7 +190,7 @@ def change(one: tuple[ChangeKind, int]) -> ConfChange:
     return ConfChange(*one)
 
 
-def of(kind: Kind, messages: Iterable[Message]) -> list[Message]:
+def of_kind(kind: Kind, messages: Iterable[Message]) -> list[Message]:
     """Return the messages of one kind."""
     return [message for message in messages if message.kind is kind]
 
@@ -205,8 +205,8 @@ class Group:
 
     def __init__(self, *members: Member) -> None:
         self.members = {member.id: member for member in members}
-        self.lost: Callable[[Message], bool] = lambda _: False
-        self.seen: list[Message] = []
+        self.should_drop: Callable[[Message], bool] = lambda _: False
+        self.sent: list[Message] = []
         self._cut: set[tuple[int, int]] = set()
 
     @classmethod
@@ -223,19 +223,23 @@ class Group:
 
     def settle(self) -> None:
         """Process Readys and deliver messages until nothing is left to do."""
-        while messages := [message for member in self for message in member.work()]:
+        while messages := [message for member in self for message in member.process_ready()]:
             self.deliver(messages)
 
     def deliver(self, messages: Iterable[Message]) -> None:
         """Deliver the messages that are not dropped."""
         for message in messages:
-            self.seen.append(message)
+            self.sent.append(message)
             if self.passes(message):
                 self[message.to].node.step(message)
 
     def passes(self, message: Message) -> bool:
         """Return whether the message reaches a member."""
-        return (message.sender, message.to) not in self._cut and not self.lost(message) and message.to in self.members
+        return (
+            (message.sender, message.to) not in self._cut
+            and not self.should_drop(message)
+            and message.to in self.members
+        )
 
     def cut(self, one: int, other: int) -> None:
         """Drop all messages between two members."""
@@ -248,7 +252,7 @@ class Group:
 
     def heal(self) -> None:
         self._cut = set()
-        self.lost = lambda _: False
+        self.should_drop = lambda _: False
 
     def campaign(self, member: int) -> None:
         self[member].node.campaign()
@@ -274,7 +278,7 @@ class Group:
         return [member.terms for member in self]
 
 
-def led(size: int = 3, **settings: Any) -> Group:
+def group_with_leader(size: int = 3, **settings: Any) -> Group:
     """Return a group in which n1 is the leader and has committed the first entry of its term."""
     group = Group.of(size, **settings)
     group.campaign(1)

@@ -8,7 +8,7 @@ from coord.server.raft.consensus import ConfState
 from coord.server.raft.log import Log
 from coord.server.raft.messages import Kind
 from coord.server.raft.progress import ProgressState
-from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, entries, of, stored
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, entries, of_kind, stored
 
 
 def log_of(*terms, committed=0, stable=True):
@@ -43,15 +43,16 @@ def test_a_conflict_is_found_term_by_term(number, leader, follower, hint, probe)
     """The first probe is at the leader's last inherited entry. `hint` is the response, `probe` the next probe."""
     ahead = Member(1, log=leader, term=max(leader + follower))
     behind = Member(2, log=follower, term=max(follower))
-    ahead.lead()
+    ahead.win_election()
     behind.follow(1, ahead.term)
-    (answer,) = behind.hear(Kind.APP, 1, ahead.term, index=len(leader), log_term=leader[-1])
-    assert (answer.reject, answer.hint, answer.log_term) == (True, *hint)
-    (next_probe,) = of(
-        Kind.APP, ahead.hear(Kind.APP_RESP, 2, reject=True, index=answer.index, hint=answer.hint, log_term=hint[1])
+    (response,) = behind.receive(Kind.APP, 1, ahead.term, index=len(leader), log_term=leader[-1])
+    assert (response.reject, response.hint, response.log_term) == (True, *hint)
+    (next_probe,) = of_kind(
+        Kind.APP,
+        ahead.receive(Kind.APP_RESP, 2, reject=True, index=response.index, hint=response.hint, log_term=hint[1]),
     )
     assert (next_probe.index, next_probe.log_term) == probe
-    (accepted,) = behind.hear(
+    (accepted,) = behind.receive(
         Kind.APP, 1, index=next_probe.index, log_term=next_probe.log_term, entries=next_probe.entries
     )
     assert not accepted.reject
@@ -60,10 +61,10 @@ def test_a_conflict_is_found_term_by_term(number, leader, follower, hint, probe)
 def test_a_replaced_tail_is_not_read_from_disk():
     """Found by the log's model test: the follower acknowledged an entry that it had just dropped."""
     follower = Member(2, log=[1, 1])
-    follower.tell(Kind.APP, 1, 2, entries=entries(1, 2))
-    follower.tell(Kind.APP, 3, 3, index=2, log_term=1)
-    answers = [m for m in follower.take().messages_after_sync if m.term == 3]
-    assert [(m.reject, m.index, m.hint) for m in answers] == [(True, 2, 0)]
+    follower.step(Kind.APP, 1, 2, entries=entries(1, 2))
+    follower.step(Kind.APP, 3, 3, index=2, log_term=1)
+    responses = [m for m in follower.take_ready().messages_after_sync if m.term == 3]
+    assert [(m.reject, m.index, m.hint) for m in responses] == [(True, 2, 0)]
 
 
 def test_a_delayed_append_reaches_a_follower_that_compacted():
@@ -72,13 +73,13 @@ def test_a_delayed_append_reaches_a_follower_that_compacted():
     follower.storage.compact(3)
     follower.start(applied=0)
     follower.core.log.committed = follower.core.log.applied = 0  # as if the entries had not been committed
-    (answer,) = follower.hear(Kind.APP, 1, 1, index=1, log_term=1, entries=entries(2, 1))
-    assert answer.reject is True
-    assert answer.index == 1
-    assert answer.log_term == 0
-    leader = Member(1, log=[1, 1, 1], term=0 + 1).lead()
-    leader.peer(2).next = 2
-    (probe,) = of(Kind.APP, leader.hear(Kind.APP_RESP, 2, reject=True, index=1, hint=0, log_term=0))
+    (response,) = follower.receive(Kind.APP, 1, 1, index=1, log_term=1, entries=entries(2, 1))
+    assert response.reject is True
+    assert response.index == 1
+    assert response.log_term == 0
+    leader = Member(1, log=[1, 1, 1], term=0 + 1).win_election()
+    leader.progress(2).next = 2
+    (probe,) = of_kind(Kind.APP, leader.receive(Kind.APP_RESP, 2, reject=True, index=1, hint=0, log_term=0))
     assert probe.index == 0
 
 
@@ -105,14 +106,14 @@ def test_no_match_in_the_compacted_part(index, term, found):
 )
 def test_responses_update_the_progress(index, reject, match, next_index, sent, committed, flow):
     """n1 leads with three entries of its term, and probes both followers from entry 3."""
-    member = Member().lead()
+    member = Member().win_election()
     member.propose()
     member.propose()
     for id in (2, 3):  # noqa: A001 - named like the field of `Settings`
-        member.peer(id).next = 3
-        member.peer(id).paused = False
-    out = of(Kind.APP, member.hear(Kind.APP_RESP, 2, reject=reject, index=index, hint=index))
-    peer = member.peer(2)
+        member.progress(id).next = 3
+        member.progress(id).paused = False
+    out = of_kind(Kind.APP, member.receive(Kind.APP_RESP, 2, reject=reject, index=index, hint=index))
+    peer = member.progress(2)
     assert peer.match == match
     assert peer.next == next_index
     assert len(out) == sent
@@ -121,25 +122,25 @@ def test_responses_update_the_progress(index, reject, match, next_index, sent, c
 
 
 def test_an_outdated_response_ends_no_probe():
-    member = Member(log=[1, 1], term=1).lead()
+    member = Member(log=[1, 1], term=1).win_election()
     member.ack(2)
     member.node.report_unreachable(2)
     member.ack(2, 2)
-    assert member.peer(2).state is ProgressState.PROBE
+    assert member.progress(2).state is ProgressState.PROBE
     member.ack(2, 3)
-    assert member.peer(2).state is ProgressState.REPLICATE
+    assert member.progress(2).state is ProgressState.REPLICATE
 
 
 def test_logs_converge_after_reordered_appends():
-    leader = Member(1, (1, 2)).lead()
+    leader = Member(1, (1, 2)).win_election()
     follower = Member(2, (1, 2))
     follower.follow(1, 1)
     leader.ack(2, 0)
-    sent = [message for _ in range(3) for message in of(Kind.APP, leader.propose())]
+    sent = [message for _ in range(3) for message in of_kind(Kind.APP, leader.propose())]
     for message in reversed(sent):
         follower.node.step(message)
-    for answer in follower.work():
-        leader.node.step(answer)
+    for response in follower.process_ready():
+        leader.node.step(response)
     group = Group(leader, follower)
     group.settle()
     assert follower.log() == leader.log()
@@ -147,21 +148,21 @@ def test_logs_converge_after_reordered_appends():
 
 
 def test_a_heartbeat_response_triggers_missing_entries():
-    member = Member(log=[1, 1], term=1).lead()
+    member = Member(log=[1, 1], term=1).win_election()
     for _ in range(2):
-        assert len(of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2))) == 1
+        assert len(of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))) == 1
     member.ack(2)
-    assert of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2)) == []
+    assert of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2)) == []
 
 
 def test_a_heartbeat_commits_no_more_than_the_peer_has():
-    member = Member(log=[1, 1], term=1).lead()
+    member = Member(log=[1, 1], term=1).win_election()
     member.ack(2)
     member.ack(3, 1)
     assert member.commit == 3
     assert {m.to: m.commit for m in member.tick()} == {2: 3, 3: 1}
     follower = Member(2, log=[1, 1], commit=2)
-    follower.hear(Kind.HEARTBEAT, 1, 1, commit=1)
+    follower.receive(Kind.HEARTBEAT, 1, 1, commit=1)
     assert follower.commit == 2
 
 
@@ -169,41 +170,41 @@ def test_replication_resumes_after_a_peer_was_unreachable():
     group = Group.of(3)
     group.campaign(1)
     group[1].node.report_unreachable(2)
-    assert group[1].peer(2).state is ProgressState.PROBE
-    group.seen.clear()
+    assert group[1].progress(2).state is ProgressState.PROBE
+    group.sent.clear()
     group.tick(1)
-    to_and_from = [m.kind for m in group.seen if 2 in (m.to, m.sender)]
+    to_and_from = [m.kind for m in group.sent if 2 in (m.to, m.sender)]
     assert to_and_from == [Kind.HEARTBEAT, Kind.HEARTBEAT_RESP, Kind.APP, Kind.APP_RESP]
-    assert group[1].peer(2).state is ProgressState.REPLICATE
+    assert group[1].progress(2).state is ProgressState.REPLICATE
 
 
 def test_a_probed_peer_is_sent_the_commit_index_again():
     """Unacknowledged messages are assumed to be lost, and the commit index with them."""
-    member = Member().lead()
+    member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
     member.propose()
     member.ack(3)
-    assert member.peer(2).sent_commit == 2
+    assert member.progress(2).sent_commit == 2
     member.node.report_unreachable(2)
-    assert member.peer(2).sent_commit == 1
-    assert [(m.index, m.commit) for m in of(Kind.APP, member.propose()) if m.to == 2] == [(1, 2)]
+    assert member.progress(2).sent_commit == 1
+    assert [(m.index, m.commit) for m in of_kind(Kind.APP, member.propose()) if m.to == 2] == [(1, 2)]
 
 
 def test_lost_responses_delay_a_commit():
     """A follower learns of the commit one heartbeat and one and a half round trips later."""
     group = Group.of(2)
     group.campaign(1)
-    group.lost = lambda m: m.kind is Kind.APP_RESP
+    group.should_drop = lambda m: m.kind is Kind.APP_RESP
     group.propose(1)
     group.heal()
     assert [member.commit for member in group] == [1, 1]
     assert group[2].terms == [1, 1]
-    group.seen.clear()
+    group.sent.clear()
     group.tick(1)
-    said = [(m.kind, m.commit) for m in group.seen]
-    assert said[0] == (Kind.HEARTBEAT, 1), "the commit index must not exceed the follower's match index"
-    assert said[1:] == [
+    messages = [(m.kind, m.commit) for m in group.sent]
+    assert messages[0] == (Kind.HEARTBEAT, 1), "the commit index must not exceed the follower's match index"
+    assert messages[1:] == [
         (Kind.HEARTBEAT_RESP, 0),
         (Kind.APP, 1),
         (Kind.APP_RESP, 0),
@@ -215,37 +216,37 @@ def test_lost_responses_delay_a_commit():
 
 def test_the_leader_counts_its_own_log_late():
     member = Member()
-    member.lead().ack(2)
+    member.win_election().ack(2)
     member.node.propose(b"lost")
-    writing = member.take()
-    member.tell(Kind.HEARTBEAT, 2, 2)
-    member.finish(writing)
+    writing = member.take_ready()
+    member.step(Kind.HEARTBEAT, 2, 2)
+    member.finish_ready(writing)
     assert member.role == FOLLOWER
     assert member.commit == 1
-    assert member.peer(1).match == 0
+    assert member.progress(1).match == 0
 
 
 def test_overwritten_entries_are_not_counted():
-    member = Member().lead()
+    member = Member().win_election()
     member.node.propose(b"lost")
-    writing = member.take()
-    member.tell(Kind.APP, 2, 2, index=0, entries=entries(1, 2, 2))
+    writing = member.take_ready()
+    member.step(Kind.APP, 2, 2, index=0, entries=entries(1, 2, 2))
     member.node.campaign()
-    member.finish(writing)
+    member.finish_ready(writing)
     assert member.core.log.stable_index == 0
-    member.work()
-    member.hear(Kind.VOTE_RESP, 3)
+    member.process_ready()
+    member.receive(Kind.VOTE_RESP, 3)
     assert member.role == LEADER
     assert member.terms == [2, 2, 3]
-    assert member.peer(1).match == 3
+    assert member.progress(1).match == 3
 
 
 def test_followers_can_commit_without_the_leaders_disk():
-    member = Member().lead()
+    member = Member().win_election()
     member.node.propose(b"some")
-    member.take()
-    member.tell(Kind.APP_RESP, 2, index=2)
+    member.take_ready()
+    member.step(Kind.APP_RESP, 2, index=2)
     assert member.commit == 1, "one of three has entry 2 durably"
-    member.tell(Kind.APP_RESP, 3, index=2)
+    member.step(Kind.APP_RESP, 3, index=2)
     assert member.commit == 2
     assert member.core.log.max_appliable_index() < 2, "the leader must not apply entries that it has not synced"

@@ -18,15 +18,15 @@ from coord.server.raft.messages import Kind
 from coord.server.runtime.invariant import InvariantBroken
 from tests.server.raft.spec.group import (
     CANDIDATE,
+    ELECTION_TICKS,
     FOLLOWER,
     LEADER,
     PRE_CANDIDATE,
-    E,
     Group,
     Member,
     change,
     entries,
-    of,
+    of_kind,
 )
 
 
@@ -36,10 +36,10 @@ def in_role(role: object, **settings: Any) -> Member:
     if role is FOLLOWER:
         member.follow(2, 1)
     elif role is LEADER:
-        member.lead()
+        member.win_election()
     else:
         member.node.campaign()
-        member.work()
+        member.process_ready()
     assert member.role is role
     return member
 
@@ -55,21 +55,21 @@ def test_a_new_member_is_a_follower_without_leader():
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE, LEADER])
 def test_a_message_of_a_later_term_makes_a_follower(role):
     member = in_role(role)
-    member.hear(Kind.APP, 2, 2)
+    member.receive(Kind.APP, 2, 2)
     assert member.role == FOLLOWER
     assert member.term == 2
 
 
 def test_a_message_of_an_earlier_term_is_ignored():
     member = Member().follow(2, 2)
-    assert member.hear(Kind.APP, 3, 1, entries=entries(1, 1)) == []
+    assert member.receive(Kind.APP, 3, 1, entries=entries(1, 1)) == []
     assert member.node.leader == 2
     assert member.terms == []
 
 
 def test_a_leader_sends_heartbeats():
-    member = Member().lead()
-    heartbeats = of(Kind.HEARTBEAT, member.tick())
+    member = Member().win_election()
+    heartbeats = of_kind(Kind.HEARTBEAT, member.tick())
     assert [(m.to, m.index, m.log_term, m.entries) for m in heartbeats] == [(2, 0, 0, []), (3, 0, 0, [])]
 
 
@@ -77,7 +77,7 @@ def test_a_leader_sends_heartbeats():
 def test_a_member_without_a_leader_campaigns(role):
     member = in_role(role, log=[1], randrange=lambda n: n - 1)
     before = member.term
-    votes = of(Kind.VOTE, member.tick(2 * E - 1))
+    votes = of_kind(Kind.VOTE, member.tick(2 * ELECTION_TICKS - 1))
     assert member.role == CANDIDATE
     assert member.term == before + 1
     assert member.core.vote == 1
@@ -102,9 +102,9 @@ def test_a_member_without_a_leader_campaigns(role):
 def test_a_majority_decides_an_election(size, granted, rejected, role):
     member = Member(voters=range(1, size + 1))
     member.node.campaign()
-    member.work()
+    member.process_ready()
     for voter in range(2, 2 + granted + rejected):
-        member.hear(Kind.VOTE_RESP, voter, reject=voter >= 2 + granted)
+        member.receive(Kind.VOTE_RESP, voter, reject=voter >= 2 + granted)
     assert member.role == role
     assert member.term == 1
 
@@ -114,18 +114,18 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
 )
 def test_one_vote_per_term(voted, asks, granted):
     member = Member(term=1, vote=voted)
-    (answer,) = member.hear(Kind.VOTE, asks, 1)
-    assert answer.kind == Kind.VOTE_RESP
-    assert answer.to == asks
-    assert answer.term == 1
-    assert answer.reject == (not granted)
+    (response,) = member.receive(Kind.VOTE, asks, 1)
+    assert response.kind == Kind.VOTE_RESP
+    assert response.to == asks
+    assert response.term == 1
+    assert response.reject == (not granted)
     assert member.core.vote == (asks if granted else voted)
 
 
 @pytest.mark.parametrize("later", [0, 1])
 def test_a_candidate_follows_the_winner(later):
     member = in_role(CANDIDATE)
-    member.hear(Kind.APP, 2, 1 + later)
+    member.receive(Kind.APP, 2, 1 + later)
     assert member.role == FOLLOWER
     assert member.term == 1 + later
     assert member.node.leader == 2
@@ -141,7 +141,7 @@ def test_election_timeouts_are_random(role):
         else:
             member.node.campaign()
         seen.add(member.core.election_timeout)
-    assert seen == set(range(E, 2 * E))
+    assert seen == set(range(ELECTION_TICKS, 2 * ELECTION_TICKS))
 
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
@@ -152,7 +152,7 @@ def test_simultaneous_campaigns_are_rare(role):
     for term in range(1, 1001):
         for member in members:
             if role is FOLLOWER:
-                member.tell(Kind.HEARTBEAT, member.id % 5 + 1, term)
+                member.step(Kind.HEARTBEAT, member.id % 5 + 1, term)
             else:
                 member.node.campaign()
         timeouts = [member.core.election_timeout for member in members]
@@ -176,8 +176,8 @@ def test_simultaneous_campaigns_are_rare(role):
 )
 def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
     member = Member(log=log)
-    (answer,) = member.hear(Kind.VOTE, 2, 3, log_term=term, index=index)
-    assert answer.reject is not granted
+    (response,) = member.receive(Kind.VOTE, 2, 3, log_term=term, index=index)
+    assert response.reject is not granted
 
 
 @pytest.mark.parametrize("kind", [Kind.VOTE, Kind.PRE_VOTE])
@@ -187,16 +187,16 @@ def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
 def test_votes_compare_logs(kind, term, index, voted):
     """The voter's log is [2, 2]. It may have voted for the sender n2 or for n3."""
     member = Member(log=[2, 2], term=3, vote=voted)
-    (answer,) = member.hear(kind, 2, 3, log_term=term, index=index)
+    (response,) = member.receive(kind, 2, 3, log_term=term, index=index)
     better = term == 3 or (term == 2 and index >= 2)
-    assert answer.reject is not (better and voted != 3)
+    assert response.reject is not (better and voted != 3)
 
 
 @pytest.mark.parametrize("log", [[1], [1, 2]])
 def test_a_vote_request_contains_the_last_entry(log):
     member = Member()
-    member.hear(Kind.APP, 2, log[-1], entries=entries(1, *log))
-    votes = of(Kind.VOTE, member.tick(2 * E - 1))
+    member.receive(Kind.APP, 2, log[-1], entries=entries(1, *log))
+    votes = of_kind(Kind.VOTE, member.tick(2 * ELECTION_TICKS - 1))
     assert [(m.to, m.term, m.index, m.log_term) for m in votes] == [
         (voter, log[-1] + 1, len(log), log[-1]) for voter in (2, 3)
     ]
@@ -252,9 +252,9 @@ def test_votes_do_not_depend_on_the_role(role, kind, good):
     member = in_role(role, log=[1])
     before = (member.role, member.term, member.core.vote, member.node.leader)
     term = member.term + 1
-    answer = member.hear(kind, 3, term, log_term=9 if good else 0, index=9)[0]
-    assert answer.term == (term if good or kind is Kind.VOTE else before[1])
-    assert answer.reject == (not good)
+    response = member.receive(kind, 3, term, log_term=9 if good else 0, index=9)[0]
+    assert response.term == (term if good or kind is Kind.VOTE else before[1])
+    assert response.reject == (not good)
     if kind is Kind.PRE_VOTE:
         assert (member.role, member.term, member.core.vote, member.node.leader) == before
     else:
@@ -263,7 +263,7 @@ def test_votes_do_not_depend_on_the_role(role, kind, good):
         assert member.core.vote == (3 if good else 0)
 
 
-def duel(pre_vote):
+def compete_for_leadership(pre_vote):
     group = Group.of(3, pre_vote=pre_vote)
     group.cut(1, 3)
     group[1].node.campaign()
@@ -277,14 +277,14 @@ def duel(pre_vote):
 
 
 def test_a_candidate_with_a_stale_log_deposes_the_leader_but_loses():
-    group = duel(pre_vote=False)
+    group = compete_for_leadership(pre_vote=False)
     assert group.roles() == [FOLLOWER] * 3
     assert group.terms() == [2] * 3
     assert group.logs() == [[1], [1], []]
 
 
 def test_a_pre_candidate_with_a_stale_log_does_not_depose_the_leader():
-    group = duel(pre_vote=True)
+    group = compete_for_leadership(pre_vote=True)
     assert group.roles() == [LEADER, FOLLOWER, FOLLOWER]
     assert group.terms() == [1] * 3
 
@@ -309,7 +309,7 @@ def test_a_candidate_concedes():
 def test_a_sole_member_becomes_leader_immediately(pre_vote):
     member = Member(voters=(1,), pre_vote=pre_vote)
     member.node.campaign()
-    member.work()
+    member.process_ready()
     assert member.role == LEADER
     assert member.term == 1
     assert member.commit == 1
@@ -319,7 +319,7 @@ def test_delayed_messages_of_former_leaders_are_ignored():
     group = Group.of(3)
     for leader in (1, 2, 1):
         group.campaign(leader)
-    group[1].hear(Kind.APP, 2, 2, index=2, log_term=2, entries=entries(3, 2))
+    group[1].receive(Kind.APP, 2, 2, index=2, log_term=2, entries=entries(3, 2))
     group.propose(1)
     assert group.logs() == [[1, 2, 3, 3]] * 3
 
@@ -351,10 +351,10 @@ def test_a_member_with_a_leader_ignores_pre_votes():
 def test_a_late_own_vote_does_not_count():
     member = Member()
     member.node.campaign()
-    writing = member.take()
-    member.tell(Kind.HEARTBEAT, 2, 1)
-    member.finish(writing)
-    member.work()
+    writing = member.take_ready()
+    member.step(Kind.HEARTBEAT, 2, 1)
+    member.finish_ready(writing)
+    member.process_ready()
     assert member.role == FOLLOWER
     assert member.core.tracker.votes == {}
 
@@ -363,15 +363,15 @@ def test_the_own_pre_vote_is_not_a_vote():
     """n1 becomes a candidate while the Ready of its pre-vote is still being processed."""
     member = Member(pre_vote=True)
     member.node.campaign()
-    writing = member.take()
-    member.tell(Kind.PRE_VOTE_RESP, 2, 1)
+    writing = member.take_ready()
+    member.step(Kind.PRE_VOTE_RESP, 2, 1)
     assert member.role == CANDIDATE
     assert member.term == 1
-    member.finish(writing)
+    member.finish_ready(writing)
     assert member.core.tracker.votes == {}
-    member.tell(Kind.VOTE_RESP, 2)
+    member.step(Kind.VOTE_RESP, 2)
     assert member.role is CANDIDATE, "its own vote is not on its disk"
-    member.work()
+    member.process_ready()
     assert member.role is LEADER
 
 
@@ -388,7 +388,7 @@ def test_a_candidate_catches_up_with_the_winner(kind):
     if kind is Kind.HEARTBEAT:
         group.tick(1)
     else:
-        group[1].peer(3).paused = False
+        group[1].progress(3).paused = False
         group.propose(1)
     group.tick(1)
     assert group[3].role == FOLLOWER
@@ -399,33 +399,33 @@ def test_no_campaign_before_a_change_is_applied():
     """With one entry per Ready, the search for the change takes several steps."""
     member = Member(max_committed_size=1)
     log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 4)).encode())]
-    member.hear(Kind.APP, 2, 1, entries=log)
-    member.tell(Kind.HEARTBEAT, 2, 1, commit=2)
-    held = member.take()
+    member.receive(Kind.APP, 2, 1, entries=log)
+    member.step(Kind.HEARTBEAT, 2, 1, commit=2)
+    held = member.take_ready()
     member.node.tick()
-    for _ in range(2 * E):
+    for _ in range(2 * ELECTION_TICKS):
         member.node.tick()
-    member.tell(Kind.TIMEOUT_NOW, 2)
+    member.step(Kind.TIMEOUT_NOW, 2)
     assert member.role == FOLLOWER
     assert member.term == 1
-    member.finish(held)
-    member.work()
-    member.tell(Kind.TIMEOUT_NOW, 2)
+    member.finish_ready(held)
+    member.process_ready()
+    member.step(Kind.TIMEOUT_NOW, 2)
     assert member.role == CANDIDATE
     assert member.term == 2
-    member.hear(Kind.HEARTBEAT, 2, 3)
-    member.tick(E)
+    member.receive(Kind.HEARTBEAT, 2, 3)
+    member.tick(ELECTION_TICKS)
     assert member.role == CANDIDATE
     assert member.term == 4
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
 def test_a_leader_does_not_campaign(pre_vote):
-    member = Member(pre_vote=pre_vote).lead()
+    member = Member(pre_vote=pre_vote).win_election()
     member.node.campaign()
     assert member.role == LEADER
     assert member.term == 1
-    assert member.work() == []
+    assert member.process_ready() == []
 
 
 @pytest.mark.parametrize(
@@ -434,27 +434,27 @@ def test_a_leader_does_not_campaign(pre_vote):
 )
 def test_only_a_voter_campaigns(voters, learners, promotable):
     member = Member(voters=voters, learners=learners)
-    member.tick(3 * E)
+    member.tick(3 * ELECTION_TICKS)
     assert member.core.promotable is promotable
     assert (member.role is FOLLOWER) is not promotable
 
 
 def test_a_learner_does_not_campaign():
     member = Member(2, voters=(1,), learners=(2,))
-    member.tick(3 * E)
-    member.hear(Kind.TIMEOUT_NOW, 1, 1)
+    member.tick(3 * ELECTION_TICKS)
+    member.receive(Kind.TIMEOUT_NOW, 1, 1)
     assert member.role is FOLLOWER
     member.node.apply_conf_change(change((ChangeKind.ADD_VOTER, 2)))
-    member.tick(E)
+    member.tick(ELECTION_TICKS)
     assert member.role is CANDIDATE
-    member.hear(Kind.VOTE_RESP, 1)
+    member.receive(Kind.VOTE_RESP, 1)
     assert member.role is LEADER
 
 
 def test_a_learner_votes():
     member = Member(2, voters=(1,), learners=(2,))
-    (answer,) = member.hear(Kind.VOTE, 1, 2)
-    assert answer.reject is False
+    (response,) = member.receive(Kind.VOTE, 1, 2)
+    assert response.reject is False
     assert member.core.vote == 1
     assert member.storage.hard_state.vote == 1
 

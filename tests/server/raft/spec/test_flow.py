@@ -6,97 +6,97 @@ import pytest
 
 from coord.server.raft.messages import Kind
 from coord.server.raft.progress import Inflights, ProgressState
-from tests.server.raft.spec.group import LEADER, Group, Member, of
+from tests.server.raft.spec.group import LEADER, Group, Member, of_kind
 
 
-def replicating(**settings):
+def replicating_leader(**settings):
     """Return n1 as the leader of n2, whose log is known to match."""
-    member = Member(voters=(1, 2), **settings).lead()
+    member = Member(voters=(1, 2), **settings).win_election()
     member.ack(2)
-    assert member.peer(2).state is ProgressState.REPLICATE
+    assert member.progress(2).state is ProgressState.REPLICATE
     return member
 
 
 @pytest.mark.parametrize("answer", [Kind.APP_RESP, Kind.HEARTBEAT_RESP])
 def test_a_probed_peer_gets_one_message_at_a_time(answer):
-    member = replicating()
+    member = replicating_leader()
     member.node.report_unreachable(2)
-    sent = [of(Kind.APP, member.propose()) for _ in range(9)]
+    sent = [of_kind(Kind.APP, member.propose()) for _ in range(9)]
     assert [len(messages) for messages in sent] == [1] + [0] * 8
     assert len(sent[0][0].entries) == 1
-    got = of(Kind.APP, member.hear(answer, 2, index=2))
+    got = of_kind(Kind.APP, member.receive(answer, 2, index=2))
     assert [len(message.entries) for message in got] == [8 if answer is Kind.APP_RESP else 9]
 
 
 def test_a_full_window_blocks_replication():
-    member = replicating(max_inflight_messages=256)
-    assert [len(of(Kind.APP, member.propose())) for _ in range(257)] == [1] * 256 + [0]
-    assert member.peer(2).blocked
+    member = replicating_leader(max_inflight_messages=256)
+    assert [len(of_kind(Kind.APP, member.propose())) for _ in range(257)] == [1] * 256 + [0]
+    assert member.progress(2).blocked
 
 
 def test_a_response_frees_the_window():
-    member = replicating(max_inflight_messages=4)
+    member = replicating_leader(max_inflight_messages=4)
     for _ in range(10):
         member.propose()
-    sent = of(Kind.APP, member.ack(2, 3))
+    sent = of_kind(Kind.APP, member.ack(2, 3))
     assert [len(m.entries) for m in sent if m.entries] == [6], "pending entries must be sent in one message"
-    assert len(member.peer(2).inflights) == 3
-    assert of(Kind.APP, member.ack(2, 2)) == [], "an old answer frees nothing"
-    assert len(member.peer(2).inflights) == 3
+    assert len(member.progress(2).inflights) == 3
+    assert of_kind(Kind.APP, member.ack(2, 2)) == [], "an old answer frees nothing"
+    assert len(member.progress(2).inflights) == 3
 
 
 def test_a_heartbeat_response_lets_one_message_through_a_full_window():
-    member = replicating(max_inflight_messages=2)
+    member = replicating_leader(max_inflight_messages=2)
     for _ in range(3):
         member.propose()
     for _ in range(3):
-        (probe,) = of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2))
+        (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))
         assert probe.entries == []
-        assert member.peer(2).blocked is True
-        assert of(Kind.APP, member.propose()) == []
+        assert member.progress(2).blocked is True
+        assert of_kind(Kind.APP, member.propose()) == []
 
 
 def test_the_window_limits_both_messages_and_bytes():
     member = Member(voters=(1, 2), max_inflight_messages=3, max_message_size=2048, max_inflight_size=9000)
     member.node.campaign()
-    member.work()
-    member.tell(Kind.VOTE_RESP, 2)
-    sent = [len(m.entries) for m in of(Kind.APP, member.propose(b"x" * 1000))]
+    member.process_ready()
+    member.step(Kind.VOTE_RESP, 2)
+    sent = [len(m.entries) for m in of_kind(Kind.APP, member.propose(b"x" * 1000))]
     assert sent == [2], "the empty entry of the term and the first proposal"
     for number in range(1, 22):
-        assert of(Kind.APP, member.propose(b"x" * (5000 if 10 <= number <= 15 else 1000))) == []
+        assert of_kind(Kind.APP, member.propose(b"x" * (5000 if 10 <= number <= 15 else 1000))) == []
     batches = []
     last = 2
     while last < 23:
-        window = [m.entries for m in of(Kind.APP, member.ack(2, last)) if m.entries]
+        window = [m.entries for m in of_kind(Kind.APP, member.ack(2, last)) if m.entries]
         batches.append([len(batch) for batch in window])
         last = window[-1][-1].index
     assert batches == [[2, 2, 2], [2, 1, 1], [1, 1], [1, 1], [1, 2, 2], [2]]
 
 
 def test_unapplied_proposals_are_limited():
-    member = replicating(max_uncommitted_size=1024 * 8)
+    member = replicating_leader(max_uncommitted_size=1024 * 8)
     assert [member.node.propose(b"12345678") for _ in range(1025)] == [True] * 1024 + [False]
     assert member.node.propose(b""), "an empty entry is never refused"
-    member.work()
+    member.process_ready()
     member.ack(2)
     assert member.core.uncommitted_size == 0
     assert [member.node.propose(b"x" * 9000) for _ in range(2)] == [True, False]
-    member.work()
+    member.process_ready()
     member.ack(2)
     assert member.core.uncommitted_size == 0
 
 
 def test_the_limit_holds_during_a_partition():
-    member = replicating(max_uncommitted_size=16 * 4)
+    member = replicating_leader(max_uncommitted_size=16 * 4)
     assert sum(member.node.propose(b"1234") for _ in range(1024)) == 16
-    member.work()
+    member.process_ready()
     assert member.core.uncommitted_size == 64
-    member.tell(Kind.APP_RESP, 2, index=17)
-    handed_out = member.take()
+    member.step(Kind.APP_RESP, 2, index=17)
+    handed_out = member.take_ready()
     assert len(handed_out.committed) == 16
     assert member.core.uncommitted_size == 64, "committed is not applied"
-    member.finish(handed_out)
+    member.finish_ready(handed_out)
     assert member.core.uncommitted_size == 0
 
 
@@ -130,42 +130,42 @@ def test_inflights_count_messages_and_bytes():
 
 
 def test_a_full_window_and_a_peer_that_needs_compacted_entries():
-    member = replicating(max_inflight_messages=2)
+    member = replicating_leader(max_inflight_messages=2)
     for _ in range(6):
         member.propose()
     member.core.log.commit_to(7)
-    member.work()
+    member.process_ready()
     member.compact(3)
-    assert member.peer(2).blocked
-    (probe,) = of(Kind.APP, member.hear(Kind.HEARTBEAT_RESP, 2))
-    (snapshot,) = member.hear(Kind.APP_RESP, 2, reject=True, index=probe.index, hint=1, log_term=1)
+    assert member.progress(2).blocked
+    (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))
+    (snapshot,) = member.receive(Kind.APP_RESP, 2, reject=True, index=probe.index, hint=1, log_term=1)
     assert snapshot.kind == Kind.SNAP
     assert snapshot.snapshot == member.storage.snapshot()
-    assert len(member.peer(2).inflights) == 0
+    assert len(member.progress(2).inflights) == 0
 
 
 def test_committed_entries_are_handed_out_in_batches():
     member = Member(voters=(1,), max_committed_size=100)
     member.node.campaign()
-    member.work()
+    member.process_ready()
     for data in (b"a" * 60, b"b" * 60):
         member.node.propose(data)
-    member.finish(member.take())
+    member.finish_ready(member.take_ready())
     pages = []
     while member.node.has_ready():
-        ready = member.take()
+        ready = member.take_ready()
         pages.append([entry.index for entry in ready.committed])
-        member.finish(ready)
+        member.finish_ready(ready)
     assert pages == [[2], [3]]
 
 
 def test_proposals_of_one_batch_share_a_message():
     group = Group.of(3)
     group.campaign(1)
-    group.seen.clear()
+    group.sent.clear()
     for _ in range(5):
         group[1].node.propose(b"a")
     group.settle()
-    assert [len(m.entries) for m in group.seen if m.kind is Kind.APP and m.to == 3 and m.entries] == [5]
+    assert [len(m.entries) for m in group.sent if m.kind is Kind.APP and m.to == 3 and m.entries] == [5]
     assert group[1].role is LEADER
-    assert [len(member.data()) for member in group] == [5] * 3
+    assert [len(member.applied_data()) for member in group] == [5] * 3

@@ -7,7 +7,7 @@ import pytest
 from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.consensus import CONF_CHANGE, ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.raft.messages import Kind
-from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, entries, of, stored
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, entries, of_kind, stored
 
 DEMOTION = Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_LEARNER, 1)).encode())
 
@@ -18,7 +18,7 @@ def demoted_leader() -> Member:
     storage.append([DEMOTION, *entries(3, 1)])
     storage.set_hard_state(HardState(1, 1, 2))
     member = Member(1, storage=storage)
-    member.work()
+    member.process_ready()
     assert member.core.tracker.config.to_state() == ConfState((2,), (1,))
     return member
 
@@ -31,16 +31,16 @@ def test_a_rejected_vote_reports_a_committed_change(pre_vote):
     other = Member(2, storage=storage, pre_vote=pre_vote)
     leader = demoted_leader()
     other.node.campaign()
-    (request,) = other.work()
-    (answer,) = leader.hear(request.kind, 2, request.term, index=request.index, log_term=request.log_term)
-    assert answer.reject is True
-    assert answer.commit == 2
-    assert answer.log_term == 1
-    other.hear(answer.kind, 1, answer.term, reject=True, commit=answer.commit, log_term=answer.log_term)
+    (request,) = other.process_ready()
+    (response,) = leader.receive(request.kind, 2, request.term, index=request.index, log_term=request.log_term)
+    assert response.reject is True
+    assert response.commit == 2
+    assert response.log_term == 1
+    other.receive(response.kind, 1, response.term, reject=True, commit=response.commit, log_term=response.log_term)
     assert other.role == FOLLOWER
     assert other.commit == 2
     other.node.campaign()
-    other.work()
+    other.process_ready()
     assert other.role is LEADER
 
 
@@ -65,38 +65,38 @@ def test_a_vote_request_reports_a_committed_promotion(pre_vote, term):
 def test_a_commit_index_from_a_pre_vote_is_not_acknowledged_to_an_earlier_leader():
     """Figure 8 of the paper: entry 2 was committed in term 4, and n5, the leader of term 3, has another one there."""
     member = Member(1, (1, 2, 3, 4, 5), (1, 2, 2), term=3, commit=1)
-    member.hear(Kind.PRE_VOTE, 2, 5, index=2, log_term=2, commit=2, hint=2)
+    member.receive(Kind.PRE_VOTE, 2, 5, index=2, log_term=2, commit=2, hint=2)
     assert member.commit == 2
-    assert not member.hear(Kind.APP, 5, 3, index=1, log_term=1, entries=entries(2, 3))
+    assert not member.receive(Kind.APP, 5, 3, index=1, log_term=1, entries=entries(2, 3))
 
 
 def test_a_vote_request_reports_a_commit_index_while_a_snapshot_is_being_installed():
     member = Member(1, (1, 2, 3), (1,))
-    member.tell(Kind.SNAP, 2, 1, snapshot=SnapshotMetadata(9, 1, ConfState((1, 2, 3))))
-    member.tell(Kind.APP, 2, 1, index=9, log_term=1, entries=entries(10, 1, 1), commit=9)
-    member.hear(Kind.VOTE, 3, 2, index=10, log_term=1, commit=10, hint=1)
+    member.step(Kind.SNAP, 2, 1, snapshot=SnapshotMetadata(9, 1, ConfState((1, 2, 3))))
+    member.step(Kind.APP, 2, 1, index=9, log_term=1, entries=entries(10, 1, 1), commit=9)
+    member.receive(Kind.VOTE, 3, 2, index=10, log_term=1, commit=10, hint=1)
     assert member.commit == 10
 
 
 def test_a_leader_takes_no_commit_index_from_a_vote_request():
-    member = Member(1, (1, 2, 3), (1,)).lead()
-    member.hear(Kind.PRE_VOTE, 2, 9, index=1, log_term=1, commit=1, hint=1)
+    member = Member(1, (1, 2, 3), (1,)).win_election()
+    member.receive(Kind.PRE_VOTE, 2, 9, index=1, log_term=1, commit=1, hint=1)
     assert member.role == LEADER
     assert member.commit == 0
 
 
 def test_a_stranger_changes_neither_the_commit_index_nor_the_term_with_a_pre_vote():
     member = Member(1, (1, 2, 3), (1, 1))
-    member.hear(Kind.PRE_VOTE, 9, 9, index=1, log_term=1, commit=1, hint=1)
+    member.receive(Kind.PRE_VOTE, 9, 9, index=1, log_term=1, commit=1, hint=1)
     assert member.term == 1
     assert member.commit == 0
 
 
 def test_a_vote_request_reports_only_what_is_committed():
     member = Member(1, (1, 2), (1, 2, 3), commit=2)
-    member.work()
+    member.process_ready()
     member.node.campaign()
-    (request,) = member.work()
+    (request,) = member.process_ready()
     assert request.commit == 2
     assert request.hint == 2
 
@@ -104,11 +104,11 @@ def test_a_vote_request_reports_only_what_is_committed():
 def test_the_commit_index_of_a_different_log_is_not_taken_over():
     member = Member(1, (1, 2, 3), (1, 1))
     member.node.campaign()
-    member.work()
-    member.hear(Kind.VOTE_RESP, 2, reject=True, commit=2, log_term=2)
-    member.hear(Kind.VOTE_RESP, 2, reject=True, commit=3, log_term=1)
-    member.hear(Kind.VOTE, 2, commit=2, hint=2)
-    member.hear(Kind.VOTE, 4, commit=2, hint=1)  # not a member
+    member.process_ready()
+    member.receive(Kind.VOTE_RESP, 2, reject=True, commit=2, log_term=2)
+    member.receive(Kind.VOTE_RESP, 2, reject=True, commit=3, log_term=1)
+    member.receive(Kind.VOTE, 2, commit=2, hint=2)
+    member.receive(Kind.VOTE, 4, commit=2, hint=1)  # not a member
     assert member.commit == 0
 
 
@@ -119,11 +119,11 @@ def test_a_snapshot_waits_for_changes_that_are_being_applied():
     storage.set_hard_state(HardState(1, 0, 2))
     member = Member(1, storage=storage)
     mark = SnapshotMetadata(9, 1, ConfState((1, 2, 3)))
-    ready = member.take()
+    ready = member.take_ready()
     assert added in ready.committed
-    member.tell(Kind.SNAP, 2, 1, snapshot=mark)
-    member.finish(ready)
+    member.step(Kind.SNAP, 2, 1, snapshot=mark)
+    member.finish_ready(ready)
     assert member.core.tracker.config.to_state() == ConfState((1, 2), (3,))
-    (answer,) = of(Kind.APP_RESP, member.hear(Kind.SNAP, 2, 1, snapshot=mark))
-    assert answer.index == 9
+    (response,) = of_kind(Kind.APP_RESP, member.receive(Kind.SNAP, 2, 1, snapshot=mark))
+    assert response.index == 9
     assert member.core.tracker.config.to_state() == ConfState((1, 2, 3))

@@ -6,15 +6,25 @@ import pytest
 
 from coord.server.raft.consensus import ConfState, HardState
 from coord.server.raft.messages import TRANSFER, Kind
-from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, of, stored
+from tests.server.raft.spec.group import (
+    CANDIDATE,
+    ELECTION_TICKS,
+    FOLLOWER,
+    LEADER,
+    PRE_CANDIDATE,
+    Group,
+    Member,
+    of_kind,
+    stored,
+)
 
 
 @pytest.mark.parametrize("heard", [True, False])
 def test_a_leader_without_a_quorum_steps_down(heard):
-    member = Member(check_quorum=True).lead()
-    for _ in range(E + 1):
+    member = Member(check_quorum=True).win_election()
+    for _ in range(ELECTION_TICKS + 1):
         if heard:
-            member.hear(Kind.HEARTBEAT_RESP, 2)
+            member.receive(Kind.HEARTBEAT_RESP, 2)
         member.tick()
     assert (member.role is LEADER) is heard
 
@@ -23,11 +33,11 @@ def test_a_member_with_a_leader_does_not_vote():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
-    group.tick(2, E - 1)
+    group.tick(2, ELECTION_TICKS - 1)
     group.campaign(3)
     assert group[3].role == CANDIDATE
     assert group[2].term == 1
-    group[2].core.election_timeout = 2 * E
+    group[2].core.election_timeout = 2 * ELECTION_TICKS
     group.tick(2)
     group.campaign(3)
     assert group[3].role is LEADER
@@ -51,15 +61,15 @@ def test_a_member_with_a_later_term_makes_the_leader_step_down():
     group.tick(1)
     assert group[1].role == FOLLOWER
     assert group[1].term == 3
-    answers = [m for m in group.seen if m.kind is Kind.APP_RESP and (m.sender, m.term) == (3, 3)]
-    assert answers, "a heartbeat of an earlier term must get a response"
+    responses = [m for m in group.sent if m.kind is Kind.APP_RESP and (m.sender, m.term) == (3, 3)]
+    assert responses, "a heartbeat of an earlier term must get a response"
     group.campaign(3)
     assert group[3].role is LEADER
 
 
 def test_a_voter_votes_before_it_knows_that_it_is_a_member():
     group = Group(Member(1, (1, 2), check_quorum=True), Member(2, (1,), check_quorum=True))
-    group.tick(2, 2 * E)
+    group.tick(2, 2 * ELECTION_TICKS)
     group.campaign(1)
     assert group[1].role == LEADER
     assert group[2].role == FOLLOWER
@@ -71,7 +81,7 @@ def test_only_pre_vote_keeps_a_follower_from_deposing_the_leader(pre_vote):
     group = Group.of(3, check_quorum=True, pre_vote=pre_vote, term=1)
     group.campaign(1)
     group[3].node.campaign()  # just before the heartbeat
-    group.deliver(group[3].work())
+    group.deliver(group[3].process_ready())
     group.tick(1)
     if pre_vote:
         assert group.roles() == [LEADER, FOLLOWER, FOLLOWER]
@@ -129,17 +139,17 @@ def test_pre_vote_is_enabled_and_the_leader_stays():
 @pytest.mark.parametrize("better", [True, False])
 def test_after_forget_leader_a_member_votes(better):
     member = Member(log=[1, 1], pre_vote=True, check_quorum=True).follow(2, 1)
-    assert member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "a member with a leader ignores pre-votes"
+    assert member.receive(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "a member with a leader ignores pre-votes"
     member.node.forget_leader()
     assert member.role == FOLLOWER
     assert member.term == 1
     assert member.node.leader == 0
-    (answer,) = of(Kind.PRE_VOTE_RESP, member.hear(Kind.PRE_VOTE, 3, 2, log_term=1, index=2 if better else 1))
-    assert answer.reject is not better
+    (response,) = of_kind(Kind.PRE_VOTE_RESP, member.receive(Kind.PRE_VOTE, 3, 2, log_term=1, index=2 if better else 1))
+    assert response.reject is not better
 
 
 def test_forget_leader_is_ignored_by_leaders_and_candidates():
-    leader = Member().lead()
+    leader = Member().win_election()
     leader.node.forget_leader()
     assert leader.role == LEADER
     assert leader.node.leader == 1
@@ -153,39 +163,39 @@ def test_an_isolated_leader_steps_down():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
-    group.tick(1, 2 * E)
+    group.tick(1, 2 * ELECTION_TICKS)
     assert group[1].role == FOLLOWER
     assert group[1].term == 1
     assert group[1].node.leader == 0
-    group.tick(2, E)
-    group.tick(3, E)
+    group.tick(2, ELECTION_TICKS)
+    group.tick(3, ELECTION_TICKS)
     group.campaign(2)
     assert group[2].role is LEADER
-    assert of(Kind.HEARTBEAT_RESP, group[2].hear(Kind.HEARTBEAT, 1, 1)) == []
+    assert of_kind(Kind.HEARTBEAT_RESP, group[2].receive(Kind.HEARTBEAT, 1, 1)) == []
 
 
 @pytest.mark.parametrize("kind", [Kind.VOTE, Kind.PRE_VOTE])
 @pytest.mark.parametrize("forced", [True, False])
 def test_a_leadership_transfer_ignores_the_lease(kind, forced):
     member = Member(check_quorum=True).follow(2, 1)
-    answers = member.hear(kind, 3, 2, context=TRANSFER if forced else b"")
-    assert [answer.reject for answer in answers] == ([False] if forced else [])
+    responses = member.receive(kind, 3, 2, context=TRANSFER if forced else b"")
+    assert [response.reject for response in responses] == ([False] if forced else [])
 
 
 def test_responses_of_a_removed_member_are_ignored():
     """etcd rejects responses from unknown members for the same reason."""
-    member = Member(check_quorum=True).lead()
-    member.hear(Kind.VOTE_RESP, 9, 7, reject=True)
-    member.hear(Kind.APP_RESP, 9, 7)
+    member = Member(check_quorum=True).win_election()
+    member.receive(Kind.VOTE_RESP, 9, 7, reject=True)
+    member.receive(Kind.APP_RESP, 9, 7)
     assert member.role == LEADER
     assert member.term == 1
 
 
 def test_messages_for_others_or_without_a_term_are_ignored():
     member = Member(storage=stored(ConfState((1, 2, 3))))
-    message = of(Kind.VOTE, Member(2).tick(E))[0]
+    message = of_kind(Kind.VOTE, Member(2).tick(ELECTION_TICKS))[0]
     message.to = 3
     member.node.step(message)
-    member.tell(Kind.HEARTBEAT, 2, 0)
-    assert member.work() == []
+    member.step(Kind.HEARTBEAT, 2, 0)
+    assert member.process_ready() == []
     assert member.node.leader == 0

@@ -14,7 +14,7 @@ from coord.server.raft.log import ChangeRefused
 from coord.server.raft.messages import Kind
 from coord.server.raft.progress import ProgressState
 from coord.server.raft.quorum import VoteResult, quorum_index, vote_result
-from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change, of
+from tests.server.raft.spec.group import ELECTION_TICKS, FOLLOWER, LEADER, Group, Member, change, of_kind
 
 ADD = ChangeKind.ADD_VOTER
 REMOVE = ChangeKind.REMOVE
@@ -35,7 +35,7 @@ def settled(size, voters=None, **settings):
 
 
 def test_one_change_at_a_time():
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     assert member.change((ADD, 4))
     assert kinds(member) == [NORMAL, CONF_CHANGE]
@@ -44,7 +44,7 @@ def test_one_change_at_a_time():
     assert kinds(member) == [NORMAL, CONF_CHANGE, NORMAL]
     assert member.log()[2].data == b""
     assert member.core.pending_change == 2
-    member.work()
+    member.process_ready()
     member.ack(2)
     assert member.change((ADD, 5))
     assert kinds(member)[3] == CONF_CHANGE
@@ -52,11 +52,11 @@ def test_one_change_at_a_time():
 
 def test_a_new_leader_applies_everything_first():
     """A configuration change may be among the entries that it inherited."""
-    member = Member(log=[1, 1], commit=0).lead()
+    member = Member(log=[1, 1], commit=0).win_election()
     assert member.core.pending_change == 2
     assert member.change((ADD, 4))
     assert kinds(member)[3] == NORMAL
-    member.work()
+    member.process_ready()
     member.ack(2)
     assert member.change((ADD, 4))
     assert kinds(member)[4] == CONF_CHANGE
@@ -91,20 +91,20 @@ def test_a_change_updates_voters_and_learners(voters, learners, one, expected):
 
 
 def test_a_new_member_counts_as_active():
-    member = Member(voters=(1,), check_quorum=True).lead()
+    member = Member(voters=(1,), check_quorum=True).win_election()
     member.node.apply_conf_change(change((ADD, 2)))
-    for _ in range(2 * E):
-        if member.core.election_elapsed == E - 1:
+    for _ in range(2 * ELECTION_TICKS):
+        if member.core.election_elapsed == ELECTION_TICKS - 1:
             break
         member.tick()
     member.tick()
     assert member.role is LEADER
-    member.tick(E)
+    member.tick(ELECTION_TICKS)
     assert member.role is FOLLOWER, "the leader must step down if the new member never responds"
 
 
 def test_a_smaller_quorum_commits_pending_entries():
-    member = Member(voters=(1, 2, 3)).lead()
+    member = Member(voters=(1, 2, 3)).win_election()
     member.ack(2)
     member.propose(b"waits")
     assert member.commit == 1
@@ -112,7 +112,7 @@ def test_a_smaller_quorum_commits_pending_entries():
     assert member.commit == 1, "two of two are needed"
     member.node.apply_conf_change(change((REMOVE, 2)))
     assert member.commit == 2
-    three = Member(voters=(1, 2, 3, 4)).lead()
+    three = Member(voters=(1, 2, 3, 4)).win_election()
     for peer in (2, 3):
         three.ack(peer)
     three.propose(b"waits")
@@ -120,57 +120,57 @@ def test_a_smaller_quorum_commits_pending_entries():
     assert three.commit == 1
     three.node.apply_conf_change(change((REMOVE, 4)))
     assert three.commit == 2
-    assert {m.to: m.commit for m in of(Kind.APP, three.work())}[2] == 2
+    assert {m.to: m.commit for m in of_kind(Kind.APP, three.process_ready())}[2] == 2
 
 
 def test_a_change_is_idempotent():
-    member = Member().lead()
+    member = Member().win_election()
     for _ in range(2):
         assert member.node.apply_conf_change(change((ADD, 4))) == ConfState((1, 2, 3, 4))
 
 
 @pytest.mark.parametrize("steps_down", [False, True])
 def test_a_removed_leader_steps_down_or_stops_counting_itself(steps_down):
-    member = Member(step_down_on_removal=steps_down).lead()
+    member = Member(step_down_on_removal=steps_down).win_election()
     member.ack(2)
     member.change((REMOVE, 1))
     member.node.propose(b"bar")
-    member.work()
+    member.process_ready()
     member.ack(2, 2)
     assert member.core.tracker.config.to_state() == ConfState((2, 3))
     if steps_down:
         assert member.role == FOLLOWER
         assert member.node.leader == 0
         return
-    assert {m.to for m in of(Kind.HEARTBEAT, member.tick())} == {2, 3}
+    assert {m.to for m in of_kind(Kind.HEARTBEAT, member.tick())} == {2, 3}
     assert not member.node.propose(b"dropped")
     member.ack(2, 3)
-    assert member.data() == [], "a removed leader must not count itself in the quorum"
+    assert member.applied_data() == [], "a removed leader must not count itself in the quorum"
     member.ack(3, 3)
-    assert member.data() == [b"bar"]
+    assert member.applied_data() == [b"bar"]
 
 
 def test_a_new_voter_catches_up_with_a_snapshot():
     group = settled(2, voters=1)
     group[1].propose()
     group[1].change((ADD, 2))
-    group[1].work()
+    group[1].process_ready()
     group[1].storage.create_snapshot(3, ConfState((1, 2)))
     group[1].storage.compact(2)
     new = Member(2, voters=())
     group.members[2] = new
     group.tick(1)
-    said = [m.kind for m in group.seen if 2 in (m.to, m.sender)]
-    assert Kind.SNAP in said
-    assert any(m.reject for m in group.seen if m.kind is Kind.APP_RESP)
+    messages = [m.kind for m in group.sent if 2 in (m.to, m.sender)]
+    assert Kind.SNAP in messages
+    assert any(m.reject for m in group.sent if m.kind is Kind.APP_RESP)
     group.tick(1)
     assert new.commit == group[1].commit
     assert new.core.tracker.config.to_state() == ConfState((1, 2))
-    assert group[1].peer(2).state is ProgressState.REPLICATE
+    assert group[1].progress(2).state is ProgressState.REPLICATE
 
 
 def test_without_validation_changes_may_overlap():
-    member = Member(validate_changes=False).lead()
+    member = Member(validate_changes=False).win_election()
     for id in (4, 5):  # noqa: A001 - named like the field of `Settings`
         member.change((ADD, id))
     assert kinds(member) == [NORMAL, CONF_CHANGE, CONF_CHANGE]
@@ -178,11 +178,11 @@ def test_without_validation_changes_may_overlap():
 
 def test_a_refused_change_has_no_effect():
     """The state machine may reject a committed change. The next one is accepted as usual."""
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     member.applies_changes = False
     member.change((REMOVE, 3))
-    member.work()
+    member.process_ready()
     member.ack(2)
     assert member.core.tracker.config.to_state() == ConfState((1, 2, 3))
     assert member.change((ADD, 4))
@@ -190,7 +190,7 @@ def test_a_refused_change_has_no_effect():
 
 
 def test_an_invalid_change_is_dropped():
-    member = Member().lead()
+    member = Member().win_election()
     assert not member.node.propose(b"\x09nonsense", CONF_CHANGE)
     assert kinds(member) == [NORMAL]
 
@@ -223,8 +223,8 @@ def brute_vote_result(voters, votes):
     """Return the result by trying every possible vote from the voters that have not voted."""
     open_votes = [voter for voter in voters if voter not in votes]
     results = set()
-    for answers in itertools.product((True, False), repeat=len(open_votes)):
-        final = votes | dict(zip(open_votes, answers, strict=True))
+    for responses in itertools.product((True, False), repeat=len(open_votes)):
+        final = votes | dict(zip(open_votes, responses, strict=True))
         results.add(sum(final[voter] for voter in voters) > len(voters) / 2)
     if len(results) > 1:
         return VoteResult.PENDING

@@ -12,7 +12,16 @@ import pytest
 
 from coord.server.raft.messages import Kind
 from coord.server.raft.settings import Settings
-from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, E, Group, Member, entries, led
+from tests.server.raft.spec.group import (
+    CANDIDATE,
+    ELECTION_TICKS,
+    FOLLOWER,
+    LEADER,
+    Group,
+    Member,
+    entries,
+    group_with_leader,
+)
 
 # 5.1 Basics
 
@@ -20,23 +29,23 @@ from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, E, Group, 
 @pytest.mark.parametrize("kind", [Kind.APP, Kind.HEARTBEAT, Kind.VOTE, Kind.APP_RESP, Kind.VOTE_RESP, Kind.SNAP])
 def test_5_1_terms_are_exchanged_and_the_smaller_one_is_updated(kind):
     member = Member().follow(2, 1)
-    member.hear(kind, 3, 7)
+    member.receive(kind, 3, 7)
     assert member.term == 7
 
 
 def test_5_1_the_current_term_never_goes_back():
     member = Member().follow(2, 5)
     for kind in Kind:
-        member.hear(kind, 3, 4)
+        member.receive(kind, 3, 4)
     assert member.term == 5
 
 
 def test_5_1_a_request_of_an_old_term_is_rejected():
     """Without pre-vote and check-quorum there is no response. With them the sender learns of the new term."""
-    assert Member().follow(2, 5).hear(Kind.APP, 3, 4, entries=entries(1, 4)) == []
-    (answer,) = Member(check_quorum=True).follow(2, 5).hear(Kind.APP, 3, 4)
-    assert answer.kind == Kind.APP_RESP
-    assert answer.term == 5
+    assert Member().follow(2, 5).receive(Kind.APP, 3, 4, entries=entries(1, 4)) == []
+    (response,) = Member(check_quorum=True).follow(2, 5).receive(Kind.APP, 3, 4)
+    assert response.kind == Kind.APP_RESP
+    assert response.term == 5
 
 
 # 5.2 Leader election
@@ -45,25 +54,25 @@ def test_5_1_a_request_of_an_old_term_is_rejected():
 def test_5_2_a_follower_stays_one_while_it_hears_a_leader_or_candidate():
     member = Member()
     for term in range(1, 5):
-        member.tick(E - 1)
-        member.hear(Kind.HEARTBEAT, 2, term)
-        member.tick(E - 1)
-        member.hear(Kind.VOTE, 3, term + 1, index=9, log_term=9)
+        member.tick(ELECTION_TICKS - 1)
+        member.receive(Kind.HEARTBEAT, 2, term)
+        member.tick(ELECTION_TICKS - 1)
+        member.receive(Kind.VOTE, 3, term + 1, index=9, log_term=9)
     assert member.role == FOLLOWER
     assert member.core.vote == 3
 
 
 def test_5_2_votes_of_a_majority_for_the_same_term_win():
     member = Member(voters=range(1, 6))
-    member.tick(2 * E)
+    member.tick(2 * ELECTION_TICKS)
     assert member.term == 2
-    member.hear(Kind.VOTE_RESP, 2, 1)
-    member.hear(Kind.VOTE_RESP, 3, 1)
+    member.receive(Kind.VOTE_RESP, 2, 1)
+    member.receive(Kind.VOTE_RESP, 3, 1)
     assert member.role is CANDIDATE, "votes of an earlier term must not count"
-    member.hear(Kind.VOTE_RESP, 4)
-    member.hear(Kind.VOTE_RESP, 4)
+    member.receive(Kind.VOTE_RESP, 4)
+    member.receive(Kind.VOTE_RESP, 4)
     assert member.role is CANDIDATE, "a duplicate vote must not count"
-    member.hear(Kind.VOTE_RESP, 5)
+    member.receive(Kind.VOTE_RESP, 5)
     assert member.role is LEADER
 
 
@@ -71,13 +80,13 @@ def test_5_1_5_2_a_split_vote_ends_a_term_without_a_leader_and_begins_another():
     group = Group.of(4)
     for member in (1, 2):
         group[member].node.campaign()
-    sent = [m for member in (1, 2) for m in group[member].work()]
+    sent = [m for member in (1, 2) for m in group[member].process_ready()]
     group.deliver([m for m in sent if (m.sender, m.to) in ((1, 3), (2, 4))])
     group.deliver([m for m in sent if (m.sender, m.to) not in ((1, 3), (2, 4))])
     group.settle()
     assert (LEADER in group.roles()) is False
     assert group.terms() == [1] * 4
-    group.tick(2, E)
+    group.tick(2, ELECTION_TICKS)
     assert group[2].role == LEADER
     assert group[2].term == 2
 
@@ -86,16 +95,16 @@ def test_5_1_5_2_a_split_vote_ends_a_term_without_a_leader_and_begins_another():
 
 
 def test_5_3_the_leader_appends_then_replicates_in_parallel():
-    group = led()
+    group = group_with_leader()
     group[1].node.propose(b"x")
-    ready = group[1].take()
+    ready = group[1].take_ready()
     assert [one.data for one in ready.entries] == [b"x"]
     assert [(m.kind, m.to) for m in ready.messages] == [(Kind.APP, 2), (Kind.APP, 3)], "sent before the leader's sync"
 
 
 def test_5_3_the_commit_index_travels_with_later_messages():
-    group = led()
-    group.lost = lambda m: m.kind is Kind.APP and m.commit > 1
+    group = group_with_leader()
+    group.should_drop = lambda m: m.kind is Kind.APP and m.commit > 1
     group.propose(1, b"x")
     assert group[2].commit == 1
     group.tick(1)
@@ -111,13 +120,13 @@ def test_5_4_2_figure_8():
     logs = {1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1, 3]}
     group = Group(*(Member(n, ids, log, term=3) for n, log in logs.items()))
     group.isolate(5)
-    group.lost = lambda m: m.kind is Kind.APP and any(entry.term == 4 for entry in m.entries)
+    group.should_drop = lambda m: m.kind is Kind.APP and any(entry.term == 4 for entry in m.entries)
     group.campaign(1)
     assert group[1].role == LEADER
     assert group[1].term == 4
     assert group[1].terms == [1, 2, 4]
-    group[1].hear(Kind.APP_RESP, 2, index=2)
-    group[1].hear(Kind.APP_RESP, 3, index=2)
+    group[1].receive(Kind.APP_RESP, 2, index=2)
+    group[1].receive(Kind.APP_RESP, 3, index=2)
     assert group[1].commit == 0, "(c): [1,2] is on three of five"
     group.heal()
     group.isolate(1)
@@ -133,9 +142,9 @@ def test_5_5_requests_can_be_repeated():
     """A follower that receives entries again keeps them and responds again."""
     member = Member(log=[1])
     batch = {"index": 1, "log_term": 1, "entries": entries(2, 2, 2)}
-    first = member.hear(Kind.APP, 2, 2, **batch)
-    member.hear(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
-    assert member.hear(Kind.APP, 2, 2, **batch) == first
+    first = member.receive(Kind.APP, 2, 2, **batch)
+    member.receive(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
+    assert member.receive(Kind.APP, 2, 2, **batch) == first
     assert member.terms == [1, 2, 2, 2]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.messages import Kind
-from tests.server.raft.spec.group import Group, Member, entries, led
+from tests.server.raft.spec.group import Group, Member, entries, group_with_leader
 
 ADD = ChangeKind.ADD_VOTER
 REMOVE = ChangeKind.REMOVE
@@ -23,24 +23,24 @@ def test_6_new_members_first_receive_the_log_without_a_vote():
     assert group[3].terms == group[1].terms
     group.isolate(2)
     group.propose(1, b"needs n2")
-    assert group[1].data() == []
+    assert group[1].applied_data() == []
 
 
 # 7 Compaction
 
 
 def test_7_each_member_makes_snapshots_on_its_own():
-    group = led()
+    group = group_with_leader()
     group.propose(1, b"x")
     group[2].compact(2)
     group.propose(1, b"y")
-    assert [member.data() for member in group] == [[b"x", b"y"]] * 3
+    assert [member.applied_data() for member in group] == [[b"x", b"y"]] * 3
     assert [member.core.log.first_index for member in group] == [1, 3, 1]
 
 
 def test_7_the_last_entry_in_a_snapshot_still_passes_the_check():
     member = Member(log=[1, 1, 2], commit=3)
-    member.work()
+    member.process_ready()
     member.compact(3)
-    (answer,) = member.hear(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
-    assert not answer.reject
+    (response,) = member.receive(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
+    assert not response.reject

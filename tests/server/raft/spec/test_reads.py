@@ -7,10 +7,10 @@ import pytest
 from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.consensus import ReadState
 from coord.server.raft.messages import Kind, Message
-from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, of
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, of_kind
 
 
-def reading(group, rounds=2):
+def write_and_read(group, rounds=2):
     """Make ten proposals, then a read on each of three members in turn."""
     expected: list[tuple[int, ReadState]] = []
     for turn in range(rounds):
@@ -30,20 +30,20 @@ def test_reads_at_every_member(learner):
     voters, learners = ((1, 2), (3,)) if learner else ((1, 2, 3), ())
     group = Group(*(Member(n, voters, learners=learners) for n in (1, 2, 3)))
     group.campaign(1)
-    expected = reading(group)
+    expected = write_and_read(group)
     assert [state.index for _, state in expected] == [11, 21, 31, 41, 51, 61]
     for reader in (1, 2, 3):
         assert group[reader].reads == [state for where, state in expected if where == reader]
 
 
 def test_a_learner_confirms_nothing():
-    member = Member(voters=(1, 2), learners=(3,)).lead()
+    member = Member(voters=(1, 2), learners=(3,)).win_election()
     member.ack(2)
     member.node.read_index(b"t")
-    heartbeats = of(Kind.HEARTBEAT, member.work())
-    member.hear(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
+    heartbeats = of_kind(Kind.HEARTBEAT, member.process_ready())
+    member.receive(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
     assert member.reads == []
-    member.hear(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
     assert member.reads == [ReadState(b"t", 1)]
 
 
@@ -51,20 +51,20 @@ def test_a_learner_confirms_nothing():
 def test_a_new_leader_answers_after_its_first_commit(voters):
     member = Member(voters=voters, log=[1, 1, 1], commit=1)
     member.node.campaign()
-    member.finish(member.take())
+    member.finish_ready(member.take_ready())
     if len(voters) > 1:
-        member.tell(Kind.VOTE_RESP, 2)
+        member.step(Kind.VOTE_RESP, 2)
     assert member.role is LEADER
     assert member.node.read_index(b"early")
-    writing = member.take()
+    writing = member.take_ready()
     assert member.node.local_read_index() == -1
     assert writing.read_states == []
-    member.finish(writing)
-    member.work()
+    member.finish_ready(writing)
+    member.process_ready()
     if len(voters) > 1:
-        heartbeats = of(Kind.HEARTBEAT, member.ack(2))
+        heartbeats = of_kind(Kind.HEARTBEAT, member.ack(2))
         assert {m.to for m in heartbeats} == {2, 3}
-        member.hear(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
+        member.receive(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
     assert member.reads == [ReadState(b"early", 4)]
     assert member.node.local_read_index() == (4 if len(voters) == 1 else -1)
 
@@ -83,26 +83,28 @@ def test_no_answered_read_is_kept():
 
 
 def test_simultaneous_reads_share_a_round():
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     for number in range(5):
         member.node.read_index(b"%d" % number)
-    heartbeats = of(Kind.HEARTBEAT, member.work())
+    heartbeats = of_kind(Kind.HEARTBEAT, member.process_ready())
     assert len(heartbeats) == 2
-    member.hear(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
     assert [state.token for state in member.reads] == [b"0", b"1", b"2", b"3", b"4"]
 
 
 def test_a_response_confirms_all_earlier_rounds():
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     contexts = []
     for number in range(3):
         member.node.read_index(b"%d" % number)
-        contexts.append(of(Kind.HEARTBEAT, member.work())[0].context)
-    member.hear(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
+        contexts.append(of_kind(Kind.HEARTBEAT, member.process_ready())[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
     assert [state.token for state in member.reads] == [b"0", b"1"]
-    assert {m.context for m in of(Kind.HEARTBEAT, member.tick())} == {contexts[2]}, "asked again with each heartbeat"
+    assert {m.context for m in of_kind(Kind.HEARTBEAT, member.tick())} == {contexts[2]}, (
+        "asked again with each heartbeat"
+    )
 
 
 def test_a_response_to_an_earlier_round_confirms_no_later_read():
@@ -110,9 +112,9 @@ def test_a_response_to_an_earlier_round_confirms_no_later_read():
     group = Group.of(3)
     group.campaign(1)
     group[1].node.read_index(b"same")
-    group.lost = lambda m: m.kind is Kind.HEARTBEAT_RESP
+    group.should_drop = lambda m: m.kind is Kind.HEARTBEAT_RESP
     group.settle()
-    late = [m for m in group.seen if m.kind is Kind.HEARTBEAT_RESP and m.context]
+    late = [m for m in group.sent if m.kind is Kind.HEARTBEAT_RESP and m.context]
     assert len(late) == 2
     group.heal()
     group.isolate(1)
@@ -130,26 +132,26 @@ def test_a_response_to_an_earlier_round_confirms_no_later_read():
 
 def test_an_unknown_round_number_confirms_nothing():
     """It may predate a restart of the member."""
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     member.node.read_index(b"t")
-    member.work()
-    member.hear(Kind.HEARTBEAT_RESP, 2, context=(7).to_bytes(8, "little"))
+    member.process_ready()
+    member.receive(Kind.HEARTBEAT_RESP, 2, context=(7).to_bytes(8, "little"))
     assert member.reads == []
 
 
 def test_a_delayed_response_does_not_override_a_later_one():
     """A delayed response to an early round does not override a later one. Two of four other members are needed."""
-    member = Member(voters=range(1, 6)).lead()
+    member = Member(voters=range(1, 6)).win_election()
     for peer in (2, 3):
         member.ack(peer)
     contexts = []
     for token in (b"1", b"2"):
         member.node.read_index(token)
-        contexts.append(of(Kind.HEARTBEAT, member.work())[0].context)
-    member.hear(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
-    member.hear(Kind.HEARTBEAT_RESP, 2, context=contexts[0])
-    member.hear(Kind.HEARTBEAT_RESP, 3, context=contexts[1])
+        contexts.append(of_kind(Kind.HEARTBEAT, member.process_ready())[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
+    member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[0])
+    member.receive(Kind.HEARTBEAT_RESP, 3, context=contexts[1])
     assert [state.token for state in member.reads] == [b"1", b"2"]
 
 
@@ -160,13 +162,13 @@ def test_rounds_are_numbered_across_terms():
         group.campaign(leader)
         group[leader].node.read_index(b"same")
         group.settle()
-        contexts |= {(m.sender, m.context) for m in group.seen if m.kind is Kind.HEARTBEAT and m.context}
+        contexts |= {(m.sender, m.context) for m in group.sent if m.kind is Kind.HEARTBEAT and m.context}
     assert len(contexts) == 3
 
 
 def test_a_former_leader_forwards_reads():
     member = Member(1).follow(2, 2)
-    (passed,) = member.hear(Kind.READ_INDEX, 3, 0, context=b"t")
+    (passed,) = member.receive(Kind.READ_INDEX, 3, 0, context=b"t")
     assert passed.kind == Kind.READ_INDEX
     assert passed.to == 2
     assert passed.sender == 3
@@ -175,28 +177,28 @@ def test_a_former_leader_forwards_reads():
 
 
 def test_the_response_goes_to_the_reader():
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     member.node.step(Message(Kind.READ_INDEX, 1, 3, context=b"t"))
-    context = of(Kind.HEARTBEAT, member.work())[0].context
-    (answer,) = of(Kind.READ_INDEX_RESP, member.hear(Kind.HEARTBEAT_RESP, 2, context=context))
-    assert answer.to == 3
-    assert answer.index == 1
-    assert answer.context == b"t"
+    context = of_kind(Kind.HEARTBEAT, member.process_ready())[0].context
+    (response,) = of_kind(Kind.READ_INDEX_RESP, member.receive(Kind.HEARTBEAT_RESP, 2, context=context))
+    assert response.to == 3
+    assert response.index == 1
+    assert response.context == b"t"
 
 
 def test_without_a_leader_a_read_is_dropped():
     member = Member()
     assert member.node.read_index(b"t") is False
     assert member.role == FOLLOWER
-    assert member.work() == []
+    assert member.process_ready() == []
 
 
 def test_a_pending_read_is_answered_when_no_other_voter_is_left():
-    member = Member(voters=(1, 2)).lead()
+    member = Member(voters=(1, 2)).win_election()
     member.ack(2)
     member.node.read_index(b"t")
-    member.work()
+    member.process_ready()
     member.node.apply_conf_change(change((ChangeKind.REMOVE, 2)))
-    member.work()
+    member.process_ready()
     assert member.reads == [ReadState(b"t", 1)]

@@ -19,19 +19,19 @@ from tests.server.raft.spec.group import FOLLOWER, Member, entries, stored
 def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
     member = Member(log=[1, 1], term=1)
     if what == "entries":
-        member.tell(Kind.APP, 2, 1, index=2, log_term=1, entries=entries(3, 1))
+        member.step(Kind.APP, 2, 1, index=2, log_term=1, entries=entries(3, 1))
     elif what == "term":
-        member.tell(Kind.VOTE, 2, 2)
+        member.step(Kind.VOTE, 2, 2)
     elif what == "vote":
-        member.tell(Kind.VOTE, 2, 1, index=2, log_term=1)
+        member.step(Kind.VOTE, 2, 1, index=2, log_term=1)
     elif what == "commit":
-        member.follow(2, 1).tell(Kind.HEARTBEAT, 2, commit=1)
+        member.follow(2, 1).step(Kind.HEARTBEAT, 2, commit=1)
     elif what == "leader":
-        member.tell(Kind.HEARTBEAT, 2)
+        member.step(Kind.HEARTBEAT, 2)
         assert member.core.leader == 2
     else:
-        member.tell(Kind.VOTE, 2, 1)
-    ready = member.take()
+        member.step(Kind.VOTE, 2, 1)
+    ready = member.take_ready()
     assert ready.must_sync is must_sync
     assert ready.soft_state == (SoftState(2, FOLLOWER) if what in ("entries", "leader") else None)
     assert (ready.hard_state is not None) is (what in ("term", "vote", "commit"))
@@ -47,13 +47,13 @@ def test_a_restart_hands_out_committed_entries(snapshot):
     else:
         storage = stored(ConfState((1, 2, 3)), [1, 1, 1, 1], commit=3)
     member = Member(storage=storage)
-    ready = member.take()
+    ready = member.take_ready()
     assert [entry.index for entry in ready.committed] == ([3] if snapshot else [1, 2, 3])
     assert ready.entries == []
     assert ready.must_sync is False
     assert ready.hard_state is None
     assert ready.snapshot is None
-    member.finish(ready)
+    member.finish_ready(ready)
     assert not member.node.has_ready()
 
 
@@ -63,28 +63,28 @@ def test_a_restart_continues_after_the_applied_entries():
     member.start(applied=3)
     assert member.commit == 3
     assert member.core.log.applied == 3
-    assert member.take().committed == []
+    assert member.take_ready().committed == []
     with pytest.raises(InvariantBroken):
         member.start(applied=5)
 
 
 def test_entries_are_replaced_while_they_are_written():
     member = Member().follow(2, 2)
-    member.tell(Kind.APP, 2, 2, entries=entries(1, 2, 2))
-    writing = member.take()
-    member.tell(Kind.APP, 3, 3, entries=entries(1, 3, 3))
-    member.finish(writing)
+    member.step(Kind.APP, 2, 2, entries=entries(1, 2, 2))
+    writing = member.take_ready()
+    member.step(Kind.APP, 3, 3, entries=entries(1, 3, 3))
+    member.finish_ready(writing)
     assert member.core.log.stable_index == 0
-    assert [entry.term for entry in member.take().entries] == [3, 3]
+    assert [entry.term for entry in member.take_ready().entries] == [3, 3]
 
 
 def test_one_ready_at_a_time():
     member = Member()
     member.node.campaign()
-    member.take()
+    member.take_ready()
     assert not member.node.has_ready()
     with pytest.raises(InvariantBroken):
-        member.take()
+        member.take_ready()
     member.node.advance()
     with pytest.raises(InvariantBroken):
         member.node.advance()
@@ -94,21 +94,21 @@ def test_some_messages_are_sent_after_the_sync():
     """This includes vote requests: after a crash the candidate could have a shorter log."""
     member = Member()
     member.node.campaign()
-    assert [m.kind for m in member.take().messages_after_sync] == [Kind.VOTE] * 2
+    assert [m.kind for m in member.take_ready().messages_after_sync] == [Kind.VOTE] * 2
     follower = Member(2)
-    follower.tell(Kind.APP, 1, 1, entries=entries(1, 1))
-    follower.tell(Kind.HEARTBEAT, 1, 1)
-    ready = follower.take()
+    follower.step(Kind.APP, 1, 1, entries=entries(1, 1))
+    follower.step(Kind.HEARTBEAT, 1, 1)
+    ready = follower.take_ready()
     assert [m.kind for m in ready.messages] == [Kind.HEARTBEAT_RESP]
     assert [m.kind for m in ready.messages_after_sync] == [Kind.APP_RESP]
 
 
 def test_a_slow_disk_does_not_delay_heartbeats():
-    member = Member().lead()
+    member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
     member.node.propose(b"x")
-    writing = member.take()
+    writing = member.take_ready()
     member.node.tick()
     member.node.propose(b"y")
     sent = member.node.take_messages()
@@ -116,31 +116,31 @@ def test_a_slow_disk_does_not_delay_heartbeats():
         "entries are sent, too"
     )
     assert member.node.take_messages() == []
-    member.tell(Kind.VOTE, 2, 9)
+    member.step(Kind.VOTE, 2, 9)
     assert member.node.take_messages() == [], "a vote is sent after the sync"
-    member.finish(writing)
-    assert [m.kind for m in member.take().messages_after_sync] == [Kind.VOTE_RESP]
+    member.finish_ready(writing)
+    assert [m.kind for m in member.take_ready().messages_after_sync] == [Kind.VOTE_RESP]
 
 
 def test_an_idle_member_has_no_ready():
-    member = Member().lead()
+    member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
     member.tick()
     for peer in (2, 3):
-        member.hear(Kind.HEARTBEAT_RESP, peer)
+        member.receive(Kind.HEARTBEAT_RESP, peer)
     assert not member.node.has_ready()
 
 
 def test_committed_entries_are_handed_out_after_the_sync():
     """Otherwise the backend could be ahead of the log after a crash."""
     member = Member(2)
-    member.tell(Kind.APP, 1, 1, entries=entries(1, 1, data=b"x"), commit=1)
-    ready = member.take()
+    member.step(Kind.APP, 1, 1, entries=entries(1, 1, data=b"x"), commit=1)
+    ready = member.take_ready()
     assert member.commit == 1
     assert ready.committed == []
-    member.finish(ready)
-    assert [entry.index for entry in member.take().committed] == [1]
+    member.finish_ready(ready)
+    assert [entry.index for entry in member.take_ready().committed] == [1]
 
 
 @pytest.mark.parametrize(

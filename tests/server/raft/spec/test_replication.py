@@ -9,7 +9,7 @@ from coord.server.raft.consensus import NORMAL, ConfState, Entry
 from coord.server.raft.log import Log
 from coord.server.raft.messages import Kind
 from coord.server.runtime.invariant import InvariantBroken
-from tests.server.raft.spec.group import CANDIDATE, LEADER, Group, Member, entries, of, stored
+from tests.server.raft.spec.group import CANDIDATE, LEADER, Group, Member, entries, of_kind, stored
 
 
 def log_of(*terms, committed=0, stable=True):
@@ -27,10 +27,10 @@ def terms_of(log):
 
 
 def test_a_proposal_goes_to_every_peer():
-    member = Member().lead()
+    member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
-    sent = of(Kind.APP, member.propose(b"some"))
+    sent = of_kind(Kind.APP, member.propose(b"some"))
     assert [(m.to, m.index, m.log_term, m.commit) for m in sent] == [(2, 1, 1, 1), (3, 1, 1, 1)]
     assert [m.entries for m in sent] == [[Entry(1, 2, NORMAL, b"some")]] * 2
 
@@ -39,33 +39,33 @@ def test_a_proposal_goes_to_every_peer():
     ("size", "acks", "commits"), [(1, 0, True), (3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True), (5, 4, True)]
 )
 def test_a_majority_commits(size, acks, commits):
-    member = Member(voters=range(1, size + 1)).lead()
+    member = Member(voters=range(1, size + 1)).win_election()
     for peer in range(2, size + 1):
         member.ack(peer)
     before = member.commit
     member.propose(b"some")
     sent = [message for peer in range(2, 2 + acks) for message in member.ack(peer)]
     assert (member.commit == before + 1) is commits
-    assert (member.data() == [b"some"]) is commits
+    assert (member.applied_data() == [b"some"]) is commits
     if commits and size > 1:
-        assert {m.commit for m in of(Kind.APP, sent)} == {before + 1}
+        assert {m.commit for m in of_kind(Kind.APP, sent)} == {before + 1}
 
 
 def test_the_leader_counts_itself_when_its_disk_has_the_entry():
-    member = Member().lead()
+    member = Member().win_election()
     member.ack(2)
     member.node.propose(b"some")
-    writing = member.take()
+    writing = member.take_ready()
     assert member.commit == 1
-    member.tell(Kind.APP_RESP, 2, index=2)
+    member.step(Kind.APP_RESP, 2, index=2)
     assert member.commit == 1, "one of three has it durably"
-    member.finish(writing)
+    member.finish_ready(writing)
     assert member.commit == 2
 
 
 @pytest.mark.parametrize("log", [[], [2], [1, 2], [1]])
 def test_inherited_entries_are_committed_with_the_first_entry_of_the_term(log):
-    member = Member(log=log, term=2).lead()
+    member = Member(log=log, term=2).win_election()
     assert member.term == 3
     member.propose(b"some")
     member.ack(2)
@@ -77,7 +77,7 @@ def test_inherited_entries_are_committed_with_the_first_entry_of_the_term(log):
 def test_a_follower_commits_what_it_has(count, commit):
     member = Member()
     batch = entries(1, *[1] * count, data=b"x")
-    member.hear(Kind.APP, 2, 1, entries=batch, commit=commit)
+    member.receive(Kind.APP, 2, 1, entries=batch, commit=commit)
     assert member.applied == batch[: min(count, commit)]
 
 
@@ -93,7 +93,7 @@ def test_a_follower_commits_what_it_has(count, commit):
 )
 def test_a_follower_checks_the_entry_before(term, index, answer):
     member = Member(log=[1, 2], commit=1)
-    (got,) = member.hear(Kind.APP, 2, 2, index=index, log_term=term)
+    (got,) = member.receive(Kind.APP, 2, 2, index=index, log_term=term)
     assert (got.reject, got.index, got.hint, got.log_term) == answer
 
 
@@ -108,9 +108,9 @@ def test_a_follower_checks_the_entry_before(term, index, answer):
 )
 def test_a_follower_appends_entries(index, term, terms, log, unstable):
     member = Member(log=[1, 2])
-    member.tell(Kind.APP, 2, 4, index=index, log_term=term, entries=entries(index + 1, *terms))
+    member.step(Kind.APP, 2, 4, index=index, log_term=term, entries=entries(index + 1, *terms))
     assert member.terms == log
-    assert [entry.term for entry in member.take().entries] == unstable
+    assert [entry.term for entry in member.take_ready().entries] == unstable
 
 
 @pytest.mark.parametrize(
@@ -151,12 +151,12 @@ def test_the_diverged_logs_of_figure_7_converge(log):
 )
 def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, committed, rejected):
     member = Member(log=[1, 2])
-    (answer,) = member.hear(
+    (response,) = member.receive(
         Kind.APP, 2, 2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
     )
     assert member.core.log.last_index == last
     assert member.commit == committed
-    assert answer.reject == rejected
+    assert response.reject == rejected
 
 
 def test_committed_entries_do_not_change():
@@ -218,13 +218,13 @@ def test_the_quorum_determines_the_commit_index(matches, log, term, commit):
     member.core.term = term
     member.core.term_start = log.index(term) + 1 if term in log else len(log) + 1
     for peer, match in enumerate(matches, 1):
-        member.peer(peer).match = match
+        member.progress(peer).match = match
     replication.commit(member.core)
     assert member.commit == commit
 
 
 def test_old_entries_are_not_committed_by_counting():
-    member = Member(log=[1, 2], term=2).lead()
+    member = Member(log=[1, 2], term=2).win_election()
     assert member.terms == [1, 2, 3]
     for index, commit in ((1, 0), (2, 0), (3, 3)):
         member.ack(2, index)
@@ -244,7 +244,7 @@ def test_a_new_leader_commits_with_an_entry_of_its_own(blocked):
     group.heal()
     group.isolate(1)
     if blocked:
-        group.lost = lambda m: m.kind is Kind.APP
+        group.should_drop = lambda m: m.kind is Kind.APP
     group.campaign(2)
     assert group[2].role == LEADER
     assert group[2].commit == (1 if blocked else 4)
@@ -270,6 +270,6 @@ def test_proposals_that_are_dropped(case):
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_second_leader_in_a_term_stops_the_member(kind, leads):
     """Any state that it could continue from would contradict one of the leaders."""
-    member = Member().lead() if leads else Member().follow(3, 1)
+    member = Member().win_election() if leads else Member().follow(3, 1)
     with pytest.raises(InvariantBroken, match="two leaders"):
-        member.hear(kind, 2, 1)
+        member.receive(kind, 2, 1)

@@ -8,7 +8,7 @@ from coord.server.raft.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotUnavailable
 from coord.server.raft.messages import Kind
 from coord.server.raft.progress import ProgressState
-from tests.server.raft.spec.group import FOLLOWER, E, Group, Member, entries, of
+from tests.server.raft.spec.group import ELECTION_TICKS, FOLLOWER, Group, Member, entries, of_kind
 
 
 def installed(conf, index=11, term=11):
@@ -21,16 +21,16 @@ def installed(conf, index=11, term=11):
 
 def leader(**settings):
     """Return n1 as the leader of n2, with a log that begins after index 11. n2 is active, but its log is unknown."""
-    member = Member(storage=installed(ConfState((1, 2))), **settings).lead()
-    member.peer(2).recent_active = True
+    member = Member(storage=installed(ConfState((1, 2))), **settings).win_election()
+    member.progress(2).recent_active = True
     return member
 
 
-def sending():
+def leader_sending_snapshot():
     """Return n1 after it has sent n2 its snapshot at index 11."""
     member = leader()
-    member.peer(2).next = 11
-    (snap,) = member.hear(Kind.APP_RESP, 2, reject=True, index=10, hint=0)
+    member.progress(2).next = 11
+    (snap,) = member.receive(Kind.APP_RESP, 2, reject=True, index=10, hint=0)
     assert snap.kind == Kind.SNAP
     assert snap.to == 2
     assert snap.snapshot == SnapshotMetadata(11, 11, ConfState((1, 2)))
@@ -38,7 +38,7 @@ def sending():
 
 
 def test_a_peer_that_needs_compacted_entries_gets_a_snapshot():
-    peer = sending().peer(2)
+    peer = leader_sending_snapshot().progress(2)
     assert peer.state == ProgressState.SNAPSHOT
     assert peer.pending_snapshot == 11
     assert peer.next == 12
@@ -46,28 +46,28 @@ def test_a_peer_that_needs_compacted_entries_gets_a_snapshot():
 
 def test_an_unavailable_snapshot_is_requested_again(monkeypatch):
     member = leader()
-    member.peer(2).next = 11
+    member.progress(2).next = 11
 
     def unavailable():
         raise SnapshotUnavailable
 
     monkeypatch.setattr(member.storage, "snapshot", unavailable)
-    assert member.hear(Kind.APP_RESP, 2, reject=True, index=10, hint=0) == []
+    assert member.receive(Kind.APP_RESP, 2, reject=True, index=10, hint=0) == []
     monkeypatch.undo()
-    assert [m.kind for m in member.hear(Kind.HEARTBEAT_RESP, 2)] == [Kind.SNAP]
+    assert [m.kind for m in member.receive(Kind.HEARTBEAT_RESP, 2)] == [Kind.SNAP]
 
 
 def test_nothing_is_sent_during_a_snapshot():
-    member = sending()
+    member = leader_sending_snapshot()
     assert member.propose() == []
-    assert member.hear(Kind.HEARTBEAT_RESP, 2) == []
+    assert member.receive(Kind.HEARTBEAT_RESP, 2) == []
 
 
 @pytest.mark.parametrize(("ok", "next_index"), [(False, 1), (True, 12)])
 def test_a_reported_snapshot_leads_to_a_probe(ok, next_index):
-    member = sending()
+    member = leader_sending_snapshot()
     member.node.report_snapshot(2, ok=ok)
-    peer = member.peer(2)
+    peer = member.progress(2)
     assert peer.state == ProgressState.PROBE
     assert peer.pending_snapshot == 0
     assert peer.next == next_index
@@ -75,13 +75,13 @@ def test_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     member.node.report_snapshot(2, ok=False)
     assert peer.next == next_index, "a second report must have no effect"
     assert member.propose() == []
-    assert len(member.hear(Kind.HEARTBEAT_RESP, 2)) == 1
+    assert len(member.receive(Kind.HEARTBEAT_RESP, 2)) == 1
 
 
 def test_a_response_ends_the_wait():
-    member = sending()
-    sent = of(Kind.APP, member.ack(2, 11))
-    peer = member.peer(2)
+    member = leader_sending_snapshot()
+    sent = of_kind(Kind.APP, member.ack(2, 11))
+    peer = member.progress(2)
     assert peer.state == ProgressState.REPLICATE
     assert peer.match == 11
     assert peer.next == 13
@@ -94,22 +94,22 @@ def test_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
     for _ in range(4):
         member.propose()
     member.core.log.commit_to(15)
-    member.work()
+    member.process_ready()
     member.storage.create_snapshot(15, ConfState((1, 2)))
-    member.peer(2).snapshot(15)
+    member.progress(2).snapshot(15)
     member.ack(2, 10)
-    assert member.peer(2).state is ProgressState.SNAPSHOT, "the log begins with 12"
+    assert member.progress(2).state is ProgressState.SNAPSHOT, "the log begins with 12"
     member.ack(2, 12)
-    assert member.peer(2).state == ProgressState.REPLICATE
-    assert member.peer(2).match == 12
+    assert member.progress(2).state == ProgressState.REPLICATE
+    assert member.progress(2).match == 12
 
 
 def test_an_inactive_peer_gets_no_snapshot():
     member = leader()
-    member.peer(2).next = 11
-    member.peer(2).recent_active = False
+    member.progress(2).next = 11
+    member.progress(2).recent_active = False
     assert member.propose() == []
-    assert member.peer(2).state is ProgressState.PROBE
+    assert member.progress(2).state is ProgressState.PROBE
 
 
 MARK = SnapshotMetadata(11, 11, ConfState((1, 2, 3)))
@@ -117,22 +117,22 @@ MARK = SnapshotMetadata(11, 11, ConfState((1, 2, 3)))
 
 def test_a_snapshot_replaces_the_log():
     member = Member(2, log=[1, 1], voters=(1, 2))
-    member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
+    member.step(Kind.SNAP, 1, 11, snapshot=MARK)
     log = member.core.log
     assert log.last_index == 11
     assert log.last_term == 11
     assert log.committed == 11
     assert member.core.tracker.config.to_state() == MARK.conf
-    for _ in range(2 * E):
+    for _ in range(2 * ELECTION_TICKS):
         member.node.tick()
     assert member.role is FOLLOWER, "a member must not campaign before its snapshot is installed"
-    member.work()
+    member.process_ready()
     assert member.storage.snapshot() == MARK
-    (answer,) = member.hear(Kind.SNAP, 1, snapshot=MARK)
-    assert (answer.kind, answer.index, member.node.has_ready()) == (Kind.APP_RESP, 11, False), (
+    (response,) = member.receive(Kind.SNAP, 1, snapshot=MARK)
+    assert (response.kind, response.index, member.node.has_ready()) == (Kind.APP_RESP, 11, False), (
         "a duplicate is only acknowledged"
     )
-    member.tick(E)
+    member.tick(ELECTION_TICKS)
     assert member.role is not FOLLOWER
 
 
@@ -146,8 +146,8 @@ def test_a_snapshot_replaces_the_log():
 @pytest.mark.parametrize("learner", [False, True])
 def test_a_snapshot_contains_the_membership(conf, learner):
     member = Member(2, voters=(1, 3) if learner else (1, 2, 3), learners=(2,) if learner else ())
-    (answer,) = member.hear(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(11, 11, conf))
-    assert answer.index == 11
+    (response,) = member.receive(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(11, 11, conf))
+    assert response.index == 11
     assert member.core.tracker.config.to_state() == conf
     assert sorted(member.core.tracker.progress) == sorted({*conf.voters, *conf.learners})
     assert member.core.promotable == (2 in conf.voters)
@@ -155,12 +155,12 @@ def test_a_snapshot_contains_the_membership(conf, learner):
 
 def test_an_unneeded_snapshot_is_ignored():
     member = Member(2, log=[1, 1, 1], commit=2)
-    (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(1, 1, ConfState((1, 2, 3))))
-    assert answer.index == 2
+    (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(1, 1, ConfState((1, 2, 3))))
+    assert response.index == 2
     assert member.commit == 2
     assert member.terms == [1, 1, 1]
-    (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(3, 1, ConfState((1, 2, 3))))
-    assert answer.index == 3
+    (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(3, 1, ConfState((1, 2, 3))))
+    assert response.index == 3
     assert member.commit == 3
     assert member.terms == [1, 1, 1]
     assert member.storage.snapshot().index == 0
@@ -168,14 +168,14 @@ def test_an_unneeded_snapshot_is_ignored():
 
 def test_a_snapshot_without_this_member_is_ignored():
     member = Member(2, log=[1])
-    (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))
-    assert answer.index == 0
+    (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))
+    assert response.index == 0
     assert member.terms == [1]
 
 
 def test_the_sender_of_a_snapshot_is_the_leader():
     member = Member(2)
-    member.hear(Kind.SNAP, 1, 11, snapshot=MARK)
+    member.receive(Kind.SNAP, 1, 11, snapshot=MARK)
     assert member.node.leader == 1
     assert member.term == 11
     assert member.role == FOLLOWER
@@ -195,19 +195,19 @@ def test_a_slow_follower_catches_up_by_a_snapshot():
         group.tick(1)
     assert group[3].commit == group[1].commit
     assert group[3].storage.snapshot().index == 101
-    assert group[1].peer(3).state is ProgressState.REPLICATE
+    assert group[1].progress(3).state is ProgressState.REPLICATE
 
 
 def test_nothing_is_applied_before_a_snapshot_is_installed():
     member = Member(2, log=[1], commit=1)
-    member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
-    member.tell(Kind.APP, 1, index=11, log_term=11, entries=entries(12, 11), commit=12)
-    ready = member.take()
+    member.step(Kind.SNAP, 1, 11, snapshot=MARK)
+    member.step(Kind.APP, 1, index=11, log_term=11, entries=entries(12, 11), commit=12)
+    ready = member.take_ready()
     assert ready.snapshot == MARK
     assert [entry.index for entry in ready.entries] == [12]
     assert ready.committed == []
-    member.finish(ready)
-    assert [entry.index for entry in member.take().committed] == [12]
+    member.finish_ready(ready)
+    assert [entry.index for entry in member.take_ready().committed] == [12]
 
 
 def test_a_log_that_is_being_replaced_is_not_read():
@@ -228,15 +228,15 @@ def test_two_snapshots_in_short_succession():
     """The second one arrives while the first one is being installed."""
     member = Member(2)
     newer = SnapshotMetadata(20, 11, MARK.conf)
-    member.tell(Kind.SNAP, 1, 11, snapshot=MARK)
-    first = member.take()
-    member.tell(Kind.SNAP, 1, 11, snapshot=newer)
-    member.finish(first)
+    member.step(Kind.SNAP, 1, 11, snapshot=MARK)
+    first = member.take_ready()
+    member.step(Kind.SNAP, 1, 11, snapshot=newer)
+    member.finish_ready(first)
     assert member.core.log.applied == 11
     assert member.core.promotable is False
-    second = member.take()
+    second = member.take_ready()
     assert second.snapshot == newer
-    member.finish(second)
+    member.finish_ready(second)
     assert member.core.log.applied == 20
     assert member.core.promotable is True
     assert member.node.has_ready() is False

@@ -12,7 +12,18 @@ from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.consensus import CONF_CHANGE, HardState, ReadState
 from coord.server.raft.messages import Kind
 from coord.server.runtime.invariant import InvariantBroken
-from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
+from tests.server.raft.spec.group import (
+    CANDIDATE,
+    ELECTION_TICKS,
+    FOLLOWER,
+    LEADER,
+    PRE_CANDIDATE,
+    Group,
+    Member,
+    entries,
+    group_with_leader,
+    of_kind,
+)
 
 ADD = ChangeKind.ADD_VOTER
 REMOVE = ChangeKind.REMOVE
@@ -25,35 +36,35 @@ LEARN = ChangeKind.ADD_LEARNER
 def test_3_8_term_and_vote_are_durable_before_the_answer():
     """Otherwise a member could vote twice in a term."""
     member = Member()
-    member.tell(Kind.VOTE, 2, 1)
-    ready = member.take()
+    member.step(Kind.VOTE, 2, 1)
+    ready = member.take_ready()
     assert ready.hard_state == HardState(1, 2, 0)
     assert ready.must_sync is True
     assert [m.kind for m in ready.messages_after_sync] == [Kind.VOTE_RESP]
     member.start()
-    assert member.hear(Kind.VOTE, 3, 1)[0].reject is False, "a vote that was never synced or sent is not binding"
+    assert member.receive(Kind.VOTE, 3, 1)[0].reject is False, "a vote that was never synced or sent is not binding"
     member.start()
-    assert member.hear(Kind.VOTE, 2, 1)[0].reject
+    assert member.receive(Kind.VOTE, 2, 1)[0].reject
 
 
 @pytest.mark.parametrize("commit", [0, 2])
 def test_3_8_the_commit_index_may_be_lost(commit):
-    group = led()
+    group = group_with_leader()
     group.propose(1, b"x")
     group[2].storage.set_hard_state(HardState(1, 1, commit))
     group[2].applied = []
     group[2].start()
-    group[2].work()
+    group[2].process_ready()
     assert len(group[2].applied) == commit
     group.tick(1)
-    assert group[2].data() == [b"x"]
+    assert group[2].applied_data() == [b"x"]
 
 
 def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
     """Entries that the member had acknowledged are gone. It detects that a committed entry is missing and stops."""
     member = Member()
     with pytest.raises(InvariantBroken, match="missing"):
-        member.hear(Kind.HEARTBEAT, 2, 1, commit=5)
+        member.receive(Kind.HEARTBEAT, 2, 1, commit=5)
 
 
 # 4 Membership changes
@@ -61,7 +72,7 @@ def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
 
 def test_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term():
     """Otherwise single-member changes by leaders of different terms could overlap (the bug found in 2015)."""
-    member = Member(log=[1]).lead()
+    member = Member(log=[1]).win_election()
     member.change((ADD, 4))
     assert [entry.kind == CONF_CHANGE for entry in member.log()] == [False, False, False]
 
@@ -69,8 +80,8 @@ def test_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term():
 def test_4_1_members_accept_messages_from_outside_their_configuration():
     """A new member has no configuration, and the vote of a candidate outside the configuration may be needed."""
     new = Member(4, voters=())
-    assert not new.hear(Kind.APP, 1, 1, entries=entries(1, 1))[0].reject
-    assert not Member().hear(Kind.VOTE, 9, 1)[0].reject
+    assert not new.receive(Kind.APP, 1, 1, entries=entries(1, 1))[0].reject
+    assert not Member().receive(Kind.VOTE, 9, 1)[0].reject
 
 
 def test_4_2_1_a_learner_does_not_count_until_it_has_caught_up():
@@ -80,7 +91,7 @@ def test_4_2_1_a_learner_does_not_count_until_it_has_caught_up():
     group.settle()
     group.isolate(3)
     group.propose(1, b"x")
-    assert group[1].data() == [b"x"]
+    assert group[1].applied_data() == [b"x"]
     status = group[1].node.status()
     assert status.peers[3].match < status.peers[1].match, "the status must show that the learner lags"
 
@@ -101,8 +112,8 @@ def test_4_2_2_a_removed_leader_leaves_when_its_removal_is_committed(option):
 
 
 def test_4_2_3_a_leader_ignores_disruptive_vote_requests():
-    member = Member(check_quorum=True).lead()
-    assert member.hear(Kind.VOTE, 3, 9, index=9, log_term=9) == []
+    member = Member(check_quorum=True).win_election()
+    assert member.receive(Kind.VOTE, 3, 9, index=9, log_term=9) == []
     assert member.role is LEADER
 
 
@@ -110,10 +121,10 @@ def test_4_2_3_a_leader_ignores_disruptive_vote_requests():
 
 
 def test_6_4_a_read_waits_for_the_commit_index_at_its_start():
-    group = led()
+    group = group_with_leader()
     group.propose(1, b"a")
     group[1].node.read_index(b"t")
-    heartbeats = of(Kind.HEARTBEAT, group[1].work())
+    heartbeats = of_kind(Kind.HEARTBEAT, group[1].process_ready())
     group.propose(1, b"b")
     group.deliver(heartbeats)
     group.settle()
@@ -121,7 +132,7 @@ def test_6_4_a_read_waits_for_the_commit_index_at_its_start():
 
 
 def test_6_4_a_majority_confirms_that_no_later_leader_is_there():
-    group = led()
+    group = group_with_leader()
     group.isolate(1)
     group[1].node.read_index(b"t")
     group.settle()
@@ -137,15 +148,15 @@ def test_6_4_a_majority_confirms_that_no_later_leader_is_there():
 
 def test_9_6_a_pre_vote_needs_an_up_to_date_log_and_no_active_leader():
     heard = Member(check_quorum=True).follow(2, 1)
-    assert heard.hear(Kind.PRE_VOTE, 3, 2) == []
+    assert heard.receive(Kind.PRE_VOTE, 3, 2) == []
     for log, reject in (([], False), ([1], True)):
-        assert Member(log=log, term=1).hear(Kind.PRE_VOTE, 3, 2)[0].reject is reject
+        assert Member(log=log, term=1).receive(Kind.PRE_VOTE, 3, 2)[0].reject is reject
 
 
 def test_9_6_a_response_to_an_earlier_pre_vote_does_not_count():
     member = Member(pre_vote=True, term=3)
-    member.tick(E)
-    member.hear(Kind.PRE_VOTE_RESP, 2, 3)
+    member.tick(ELECTION_TICKS)
+    member.receive(Kind.PRE_VOTE_RESP, 2, 3)
     assert member.role is PRE_CANDIDATE
-    member.hear(Kind.PRE_VOTE_RESP, 2, 4)
+    member.receive(Kind.PRE_VOTE_RESP, 2, 4)
     assert member.role is CANDIDATE

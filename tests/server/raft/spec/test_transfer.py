@@ -6,7 +6,7 @@ import pytest
 
 from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.messages import Kind
-from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change
+from tests.server.raft.spec.group import ELECTION_TICKS, FOLLOWER, LEADER, Group, Member, change
 
 
 @pytest.mark.parametrize("asked_at", [1, 2, 3])
@@ -19,7 +19,7 @@ def test_leadership_is_transferred_to_an_up_to_date_member(asked_at, lease):
     assert group[3].role == LEADER
     assert group[1].role == FOLLOWER
     assert group[1].node.leader == 3
-    assert Kind.PRE_VOTE not in [m.kind for m in group.seen if m.sender == 3]
+    assert Kind.PRE_VOTE not in [m.kind for m in group.sent if m.sender == 3]
 
 
 @pytest.mark.parametrize("compacted", [False, True])
@@ -54,7 +54,7 @@ def test_a_transfer_to_a_failed_member_times_out():
     group.isolate(3)
     group[1].node.transfer_leadership(3)
     assert not group.propose(1)
-    group.tick(1, E - 1)
+    group.tick(1, ELECTION_TICKS - 1)
     assert group[1].core.transferee == 3
     assert group.propose(1) is False
     group.tick(1)
@@ -76,7 +76,7 @@ def test_another_election_ends_a_transfer():
 
 @pytest.mark.parametrize("kind", [ChangeKind.REMOVE, ChangeKind.ADD_LEARNER])
 def test_a_transfer_ends_if_its_target_is_removed_or_demoted(kind):
-    member = Member().lead()
+    member = Member().win_election()
     member.node.transfer_leadership(3)
     member.node.apply_conf_change(change((kind, 3)))
     assert member.core.transferee == 0
@@ -84,11 +84,11 @@ def test_a_transfer_ends_if_its_target_is_removed_or_demoted(kind):
 
 
 def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
-    member = Member().lead()
+    member = Member().win_election()
     member.node.transfer_leadership(3)
-    member.tick(E - 1)
+    member.tick(ELECTION_TICKS - 1)
     member.node.transfer_leadership(3)
-    assert member.core.election_elapsed == E - 1, "a repeated request must not extend the transfer"
+    assert member.core.election_elapsed == ELECTION_TICKS - 1, "a repeated request must not extend the transfer"
     member.node.transfer_leadership(2)
     assert member.core.transferee == 2
     assert member.core.election_elapsed == 0
@@ -98,6 +98,6 @@ def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
 
 def test_a_member_without_configuration_does_not_campaign():
     member = Member(1, voters=(2, 3, 4))
-    member.hear(Kind.TIMEOUT_NOW, 2, 1)
+    member.receive(Kind.TIMEOUT_NOW, 2, 1)
     assert member.role == FOLLOWER
     assert member.term == 1

@@ -36,10 +36,10 @@ class Timer:
 
     def __init__(self, at: float, callback: Callable[..., object], *args: object) -> None:
         self.at = at
-        self.do: Callable[[], object] | None = partial(callback, *args)
+        self.callback: Callable[[], object] | None = partial(callback, *args)
 
     def cancel(self) -> None:
-        self.do = None
+        self.callback = None
 
 
 class Loop:
@@ -63,11 +63,11 @@ class Loop:
         """Advance the clock and run the callbacks that are due."""
         until = self.now + seconds
         while due := [timer for timer in self._timers if timer.at <= until]:
-            timer = min(due, key=lambda each: each.at)
+            timer = min(due, key=lambda candidate: candidate.at)
             self._timers.remove(timer)
             self.now = max(self.now, timer.at)
-            if timer.do is not None:
-                timer.do()
+            if timer.callback is not None:
+                timer.callback()
         self.now = until
 
 
@@ -160,45 +160,47 @@ class Client:
         self.h2.send_headers(stream_id, headers, end_stream=end)
         return stream_id
 
-    def ask(self, body: bytes, headers: Sequence[tuple[str, str]] = HEADERS) -> int:
+    def request(self, body: bytes, headers: Sequence[tuple[str, str]] = HEADERS) -> int:
         """Send a complete request and receive the response, if available."""
         stream_id = self.open(headers)
         self.h2.send_data(stream_id, body, end_stream=True)
         self.exchange()
         return stream_id
 
-    def of(self, stream_id: int, *kinds: type[Any]) -> list[Any]:
+    def events_of(self, stream_id: int, *kinds: type[Any]) -> list[Any]:
         """Return the events of these types on one stream."""
-        return [each for each in self.events if isinstance(each, kinds) and getattr(each, "stream_id", 0) == stream_id]
+        return [
+            event for event in self.events if isinstance(event, kinds) and getattr(event, "stream_id", 0) == stream_id
+        ]
 
     def body(self, stream_id: int) -> bytes:
-        return b"".join(each.data for each in self.of(stream_id, h2.events.DataReceived))
+        return b"".join(event.data for event in self.events_of(stream_id, h2.events.DataReceived))
 
     def status(self, stream_id: int) -> tuple[int, str] | None:
         """Return the gRPC status code and message, or None if not received yet."""
-        for each in self.of(stream_id, h2.events.TrailersReceived, h2.events.ResponseReceived):
-            found = dict(each.headers)
+        for event in self.events_of(stream_id, h2.events.TrailersReceived, h2.events.ResponseReceived):
+            found = dict(event.headers)
             if "grpc-status" in found:
                 return int(found["grpc-status"]), found.get("grpc-message", "")
         return None
 
 
 class Echo(Stream):
-    """A call that responds with the request, or with its entry in `answers`."""
+    """A call that responds with the request, or with its entry in `responses`."""
 
     deferrable = True
 
-    def __init__(self, connection: Connection, stream_id: int, answers: dict[bytes, bytes]) -> None:
+    def __init__(self, connection: Connection, stream_id: int, responses: dict[bytes, bytes]) -> None:
         super().__init__(stream_id)
         self.connection = connection
-        self.answers = answers
+        self.responses = responses
         self.request = b""
         self.is_cancelled = False
 
     def data_received(self, data: bytes) -> None:
         self.request += data
         if self.complete:
-            self.connection.writer.respond(self, self.answers.get(self.request, self.request))
+            self.connection.writer.respond(self, self.responses.get(self.request, self.request))
 
     def cancelled(self) -> None:
         self.is_cancelled = True
@@ -207,9 +209,9 @@ class Echo(Stream):
 class EchoServer:
     """Opens an `Echo` for each request."""
 
-    def __init__(self, keepalive: KeepalivePolicy | None = None, answers: dict[bytes, bytes] | None = None) -> None:
+    def __init__(self, keepalive: KeepalivePolicy | None = None, responses: dict[bytes, bytes] | None = None) -> None:
         self.keepalive = keepalive or KeepalivePolicy()
-        self.answers = answers or {}
+        self.responses = responses or {}
         self.headers: list[Any] = []
         self.calls: list[Echo] = []
         self.open = 0
@@ -220,7 +222,7 @@ class EchoServer:
 
     def open_stream(self, connection: Connection, stream_id: int, headers: Any) -> None:
         self.headers.append(headers)
-        self.calls.append(Echo(connection, stream_id, self.answers))
+        self.calls.append(Echo(connection, stream_id, self.responses))
         connection.streams[stream_id] = self.calls[-1]
 
     def connection_opened(self, connection: Connection) -> None:

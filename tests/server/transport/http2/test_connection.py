@@ -19,7 +19,7 @@ def message(body: bytes) -> bytes:
 
 def goaway(client: Client) -> h2.events.ConnectionTerminated:
     client.read()
-    (found,) = [each for each in client.events if isinstance(each, h2.events.ConnectionTerminated)]
+    (found,) = [event for event in client.events if isinstance(event, h2.events.ConnectionTerminated)]
     assert not client.connection.streams
     client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
     assert not client.network.take()
@@ -36,20 +36,20 @@ def test_input_may_be_split_anywhere() -> None:
         stream_id = whole.open()
         whole.h2.send_data(stream_id, body, end_stream=True, pad_length=3)
     data = whole.h2.data_to_send()
-    answers = []
+    responses = []
     for size in range(1, 40):
         client = Client(EchoServer())
         for begin in range(0, len(data), size):
             client.connection.data_received(data[begin : begin + size])
         client.loop.advance()
-        answers.append(client.network.take())
-    assert len(set(answers)) == 1
-    assert answers[0].count(b"grpc-status") == 3
+        responses.append(client.network.take())
+    assert len(set(responses)) == 1
+    assert responses[0].count(b"grpc-status") == 3
 
 
 def test_headers_may_span_several_frames() -> None:
     client = Client(EchoServer()).connect()
-    call = client.ask(b"x", [*HEADERS, ("token", "t" * 40000)])
+    call = client.request(b"x", [*HEADERS, ("token", "t" * 40000)])
     assert client.status(call) == (0, "")
 
 
@@ -61,11 +61,11 @@ def test_a_request_may_end_with_its_headers() -> None:
 
 
 def test_a_long_response_waits_for_its_window_and_does_not_block_others() -> None:
-    client = Client(EchoServer(answers={b"long": b"x" * 200_000})).connect()
+    client = Client(EchoServer(responses={b"long": b"x" * 200_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
-    slow = client.ask(b"long")
+    slow = client.request(b"long")
     assert len(client.body(slow)) == 65535
-    quick = client.ask(b"quick")
+    quick = client.request(b"quick")
     assert client.status(quick) == (0, "")
     assert client.status(slow) is None
     client.h2.increment_flow_control_window(1 << 20, slow)
@@ -75,9 +75,9 @@ def test_a_long_response_waits_for_its_window_and_does_not_block_others() -> Non
 
 
 def test_long_responses_take_turns() -> None:
-    client = Client(EchoServer(answers={b"long": b"x" * 100_000})).connect()
+    client = Client(EchoServer(responses={b"long": b"x" * 100_000})).connect()
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 20})
-    calls = [client.ask(b"long"), client.ask(b"long")]
+    calls = [client.request(b"long"), client.request(b"long")]
     client.events.clear()
     client.h2.increment_flow_control_window(64_000)
     client.exchange()
@@ -86,9 +86,9 @@ def test_long_responses_take_turns() -> None:
 
 
 def test_a_larger_initial_window_applies_to_open_streams() -> None:
-    client = Client(EchoServer(answers={b"long": b"x" * 100_000})).connect()
+    client = Client(EchoServer(responses={b"long": b"x" * 100_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
-    call = client.ask(b"long")
+    call = client.request(b"long")
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 200_000})
     client.exchange()
     assert client.status(call) == (0, "")
@@ -146,7 +146,7 @@ def test_a_protocol_violation_ends_the_connection_with_its_error_code(data: byte
 )
 def test_a_violation_on_a_closed_stream_ends_the_connection(data: bytes, code: int) -> None:
     client = Client(EchoServer()).connect()
-    client.ask(b"x")
+    client.request(b"x")
     client.connection.data_received(data)
     assert goaway(client).error_code == code
 
@@ -160,7 +160,7 @@ def test_a_violation_on_a_closed_stream_ends_the_connection(data: bytes, code: i
 )
 def test_other_violations_end_only_their_stream(data: bytes, code: int) -> None:
     client = Client(EchoServer()).connect()
-    client.ask(b"x")
+    client.request(b"x")
     client.connection.data_received(data)
     assert client.network.take() == frame(frames.RST_STREAM, 0, 1, frames.NUMBER.pack(code))
 
@@ -194,7 +194,7 @@ def test_a_client_may_disable_the_header_table() -> None:
     client.h2.local_settings.header_table_size = 0
     client.connect()
     client.h2.update_settings({h2.settings.SettingCodes.HEADER_TABLE_SIZE: 0})
-    assert client.status(client.ask(b"x")) == (0, "")
+    assert client.status(client.request(b"x")) == (0, "")
 
 
 def test_padding_does_not_use_up_the_window() -> None:
@@ -209,7 +209,7 @@ def test_padding_does_not_use_up_the_window() -> None:
 def test_frames_of_unknown_types_are_ignored() -> None:
     client = Client(EchoServer()).connect()
     client.connection.data_received(frame(99, 0, 0, b"x") + frame(frames.PRIORITY, 0, 1, b"12345"))
-    assert client.status(client.ask(b"x")) == (0, "")
+    assert client.status(client.request(b"x")) == (0, "")
 
 
 def test_a_client_that_sends_no_preface_is_disconnected() -> None:
@@ -272,7 +272,7 @@ def test_clients_may_ping_after_each_response() -> None:
     """gRPC clients do this to estimate bandwidth."""
     client = Client(EchoServer()).connect()
     for _ in range(20):
-        client.ask(b"x")
+        client.request(b"x")
         ping(client, 1, every=0.01)
     assert not client.network.closed
 
@@ -283,7 +283,7 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
     client = Client(EchoServer()).connect()
     acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
     for _ in range(responses):
-        client.ask(b"x")
+        client.request(b"x")
     ping(client, pings, every=0)
     assert client.network.written.count(acknowledgement) == immediate
     client.loop.advance(0.201)
@@ -292,27 +292,27 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
 
 def test_the_delay_of_acknowledgements_can_be_disabled() -> None:
     client = Client(EchoServer(KeepalivePolicy(max_acknowledgement_delay_s=0))).connect()
-    client.ask(b"x")
+    client.request(b"x")
     client.h2.ping(b"12345678")
     client.exchange()
-    assert client.of(0, h2.events.PingAckReceived)
+    assert client.events_of(0, h2.events.PingAckReceived)
 
 
 def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_delay() -> None:
     client = Client(EchoServer()).connect()
-    client.ask(b"x")
+    client.request(b"x")
     client.h2.ping(b"12345678")
     for seconds, expected in ((0, 0), (0.01, 0), (0.05, 1), (1, 1)):
         client.loop.advance(seconds)
-        client.ask(b"x")
-        assert len(client.of(0, h2.events.PingAckReceived)) == expected
+        client.request(b"x")
+        assert len(client.events_of(0, h2.events.PingAckReceived)) == expected
 
 
 def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> None:
     client = Client(EchoServer()).connect()
     acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
     for expected in (0, 2, 0):
-        client.ask(b"x")
+        client.request(b"x")
         ping(client, 1, every=0)
         assert client.network.written.count(acknowledgement) == expected
     client.connection.data_received(frame(frames.PING, 0, 0, b"short"))

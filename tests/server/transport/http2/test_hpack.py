@@ -31,10 +31,10 @@ def test_every_huffman_string_is_decoded(text: bytes) -> None:
 
 @pytest.mark.parametrize("result", [None, "status"])
 def test_equal_blocks_are_decoded_once(result: object) -> None:
-    made: list[object] = []
+    decoded: list[object] = []
 
     def make(headers: object) -> object:
-        made.append(headers)
+        decoded.append(headers)
         return result
 
     decoder = Decoder(make)
@@ -43,7 +43,7 @@ def test_equal_blocks_are_decoded_once(result: object) -> None:
     again = encoder.encode([(b"a", b"b")])
     decoder.decode(first)
     assert decoder.decode(again) is decoder.decode(again) is result
-    assert len(made) == 2
+    assert len(decoded) == 2
 
 
 def test_equal_blocks_are_decoded_again_after_the_table_has_changed() -> None:

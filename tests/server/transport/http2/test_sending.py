@@ -15,9 +15,9 @@ from coord.server.transport.http2 import connection as http2
 from tests.server.transport.http2.peer import Client, Echo, EchoServer
 
 
-def slow_client(answers: dict[bytes, bytes]) -> Client:
+def slow_client(responses: dict[bytes, bytes]) -> Client:
     """A client with large flow-control windows on a slow network."""
-    client = Client(EchoServer(answers=answers), capacity=100_000).connect()
+    client = Client(EchoServer(responses=responses), capacity=100_000).connect()
     client.h2.increment_flow_control_window(1 << 20)
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 20})
     client.exchange()
@@ -82,7 +82,7 @@ def test_many_requests_are_handled_in_time_slices(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_long_response_is_sent_in_slices() -> None:
-    client = Client(EchoServer(answers={b"long": b"x" * 5_000_000})).connect()
+    client = Client(EchoServer(responses={b"long": b"x" * 5_000_000})).connect()
     client.h2.increment_flow_control_window(1 << 30)
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30})
     client.exchange()
@@ -96,13 +96,13 @@ def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypa
     """Regression: 250 KB of requests produced 4 GB of buffered responses."""
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     monkeypatch.setattr("coord.server.transport.http2.reader._DEFERRED_BYTES", 5000)
-    client = Client(EchoServer(answers={b"long": b"x" * 200_000})).connect()
+    client = Client(EchoServer(responses={b"long": b"x" * 200_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
-    first, second, third = (client.ask(b"long") for _ in range(3))
+    first, second, third = (client.request(b"long") for _ in range(3))
     assert client.connection.writer.backlog < 400_000
-    assert not client.of(third, h2.events.ResponseReceived)
-    others = [client.ask(b"x") for _ in range(10)]
-    assert client.of(others[-1], h2.events.StreamReset)[0].error_code == frames.REFUSED_STREAM
+    assert not client.events_of(third, h2.events.ResponseReceived)
+    others = [client.request(b"x") for _ in range(10)]
+    assert client.events_of(others[-1], h2.events.StreamReset)[0].error_code == frames.REFUSED_STREAM
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 20})
     client.exchange()
     assert {client.status(call) for call in (first, second, third, others[0])} == {(0, "")}
@@ -112,13 +112,13 @@ def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypa
 def test_requests_of_streams_are_not_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a watch would never receive its request."""
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
-    server = EchoServer(answers={b"long": b"x" * 200_000})
+    server = EchoServer(responses={b"long": b"x" * 200_000})
     client = Client(server).connect()
-    client.ask(b"long")
-    client.ask(b"long")
+    client.request(b"long")
+    client.request(b"long")
     assert client.connection.writer.congested
     monkeypatch.setattr(Echo, "deferrable", False)
-    client.ask(b"watch this")
+    client.request(b"watch this")
     assert server.calls[-1].request == b"watch this"
 
 
@@ -132,13 +132,13 @@ def test_unread_stream_messages_do_not_defer_requests(monkeypatch: pytest.Monkey
         client.exchange()
         stream = client.connection.streams[watch]
         assert not client.connection.writer.send(stream, [b"x" * 200_000], frames.start(watch))
-    assert client.status(client.ask(b"x")) == (0, "")
+    assert client.status(client.request(b"x")) == (0, "")
 
 
 def test_the_response_of_a_cancelled_call_is_discarded() -> None:
-    server = EchoServer(answers={b"long": b"x" * 200_000})
+    server = EchoServer(responses={b"long": b"x" * 200_000})
     client = Client(server).connect()
-    calls = [client.ask(b"long"), client.ask(b"long")]
+    calls = [client.request(b"long"), client.request(b"long")]
     assert client.connection.writer.backlog
     kept = [weakref.ref(call) for call in server.calls]
     server.calls.clear()
@@ -166,9 +166,9 @@ def test_a_closed_connection_has_no_reference_cycles() -> None:
     gc.collect()
     gc.disable()
     try:
-        server = EchoServer(answers={b"long": b"x" * 200_000})
+        server = EchoServer(responses={b"long": b"x" * 200_000})
         client = Client(server).connect()
-        client.ask(b"long")
+        client.request(b"long")
         client.connection.connection_lost(None)
         gone = weakref.ref(client.connection)
         # Reference cycles created by the test itself.
@@ -180,8 +180,8 @@ def test_a_closed_connection_has_no_reference_cycles() -> None:
 
 
 def test_many_waiting_responses_are_sent_in_slices() -> None:
-    client = Client(EchoServer(answers={b"long": b"x" * 65_530})).connect()
-    client.ask(b"long")  # uses up the window
+    client = Client(EchoServer(responses={b"long": b"x" * 65_530})).connect()
+    client.request(b"long")  # uses up the window
     calls = [send_request(client, b"x") for _ in range(1000)]
     client.h2.increment_flow_control_window(1 << 20)
     client.connection.data_received(client.h2.data_to_send())
