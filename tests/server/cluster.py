@@ -54,4 +54,5 @@ async def three_members(
 
 
 async def put(server: Server) -> None:
+    """Write a key through this server, and wait until it is applied there."""
     await server.member.replica.propose(put=pb.PutRequest(key=b"k"))

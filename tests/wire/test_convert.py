@@ -22,6 +22,7 @@ def test_read_with_all_fields() -> None:
     sent = convert.request(
         Get(b"a", b"b", 1, 2, Order.DESCEND, Target.VALUE, True, True, True, 3, 4, 5, 6), namespace=b"n/"
     )
+
     assert sent == rpc_pb2.RangeRequest(
         key=b"n/a",
         range_end=b"n/b",
@@ -94,6 +95,7 @@ def test_results_of_a_transaction_are_in_order() -> None:
             rpc_pb2.ResponseOp(response_delete_range=rpc_pb2.DeleteRangeResponse(deleted=1)),
         ],
     )
+
     found = convert.txn_result(response)
     assert [type(result) for result in found.results] == [PutResult, TxnResult, RangeResult, DeleteResult]
     with pytest.raises(RequestError):
@@ -110,7 +112,7 @@ def test_keys_of_a_lease_outside_of_the_namespace_are_left_out() -> None:
 def test_unknown_kinds_of_alarms() -> None:
     response = rpc_pb2.AlarmResponse()
     response.alarms.add(memberID=5, alarm=rpc_pb2.NOSPACE)
-    response.MergeFromString(bytes([0x12, 4, 0x08, 6, 0x10, 99]))
+    response.MergeFromString(bytes([0x12, 4, 0x08, 6, 0x10, 99]))  # member 6 has an alarm of type 99
     assert convert.alarms(response) == (Alarm(5, "NOSPACE"), Alarm(6, "99"))
 
 

@@ -79,6 +79,7 @@ def test_failures_without_effect_can_be_repeated(status: Status) -> None:
     row = error_mapping.lookup(status)
     assert row.retryable
     assert not row.maybe_applied
+
     error = error_mapping.error(status, write=True)
     assert isinstance(error, errors.Unavailable)
     assert error.retryable

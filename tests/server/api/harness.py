@@ -40,12 +40,15 @@ class MemberApi:
         )
 
     async def call(self, method: methods.Method, request: Any) -> Any:
-        response = self.table.unary(self.table.routes[method.path])(FakeCall(), request.SerializeToString())
+        """Call a unary method, and return its parsed response."""
+        handler = self.table.unary(self.table.routes[method.path])
+        response = handler(FakeCall(), request.SerializeToString())
         if isinstance(response, Pending):
             response = await response
         return method.response.FromString(response) if isinstance(response, bytes) else response
 
     async def refusal(self, method: methods.Method, request: Any) -> Status:
+        """Call a method that must fail, and return its status."""
         with pytest.raises(Refused) as caught:
             await self.call(method, request)
         return caught.value.status
@@ -57,6 +60,14 @@ class MemberApi:
 
 
 async def enable_users(api: MemberApi) -> None:
+    """Add the user root, and enable authentication."""
     api.replica.propose(user_add=pb.AuthUserAddRequest(name="root"))
     api.replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
     await api.replica.propose(auth_enable=pb.AuthEnableRequest())
+
+
+def hold_read_barrier(api: MemberApi, monkeypatch: pytest.MonkeyPatch) -> Pending[None]:
+    """Make the member seem behind the leader: linearizable reads wait until the test resolves the result."""
+    barrier: Pending[None] = Pending()
+    monkeypatch.setattr(api.replica, "read_barrier", lambda: barrier)
+    return barrier

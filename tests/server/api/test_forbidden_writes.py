@@ -16,9 +16,8 @@ from coord.server.api.auth import Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
-from coord.server.runtime.pending import Pending
 from coord.server.transport.handler_table import Context
-from tests.server.api.harness import MemberApi, enable_users
+from tests.server.api.harness import MemberApi, enable_users, hold_read_barrier
 from tests.server.transport.fakes import FakeCall, FakeStream
 
 pytestmark = pytest.mark.timeout(20)
@@ -45,6 +44,7 @@ async def enable_authentication(api: MemberApi) -> None:
     replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="ann", role="r"))
     await enable_users(api)
     api.state.auth.logins.add("ann", "ann")
+
     api.table.authorizer = authenticator = Authenticator(replica, None, certificates=False)
     leases = LeaseApi(replica, api.member.network.ask_leader, authenticator.identify)
     locks = ConcurrencyApi(
@@ -54,6 +54,7 @@ async def enable_authentication(api: MemberApi) -> None:
 
 
 def start_call(api: MemberApi, method: Method, token: str, **fields: Any) -> Any:
+    """Start a call with this token, or with none if it is empty. Return an awaitable for its response."""
     call = FakeCall(("token", token)) if token else FakeCall()
     route = api.table.routes[method.path]
     if route.method.kind is Kind.UNARY:
@@ -70,12 +71,17 @@ async def test_forbidden_writes_are_refused_first(
     expensive_check = Mock(return_value=False)
     api.replica.admission.over_quota = expensive_check  # this check raises the alarm
     monkeypatch.setattr("coord.server.api.kv.check_txn", expensive_check)
+
+    # An anonymous caller may not even send a transaction that touches no key.
     keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]
     for method, fields in (*WRITES, *keyless):
         with pytest.raises(Refused, match=text):
             await start_call(api, method, token, **fields)
+
+    # A request without a key is invalid for every caller.
     with pytest.raises(Refused, match=statuses.KEY_NOT_PROVIDED.text):
         await start_call(api, methods.KV_PUT, token)
+
     assert api.replica.commit == proposed
     expensive_check.assert_not_called()
 
@@ -86,14 +92,15 @@ async def test_a_member_that_is_behind_catches_up_before_it_refuses(
 ) -> None:
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=b"k")
     grant = pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)
+    # The change that allows the put. This member has not applied it when the put arrives.
     change: dict[str, Any] = {"role_grant_permission": grant} if token else {"auth_disable": pb.AuthDisableRequest()}
-
     await enable_authentication(api)
-    barrier: Pending[None] = Pending()
-    monkeypatch.setattr(api.replica, "read_barrier", lambda: barrier)
+    barrier = hold_read_barrier(api, monkeypatch)
+
     put = start_call(api, methods.KV_PUT, token, key=b"k")
     await api.replica.propose(user="root", **change)
     barrier.resolve(None)
+
     assert pb.PutResponse.FromString(await put).header.revision == 2
 
 
@@ -102,16 +109,17 @@ async def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabl
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, token: str
 ) -> None:
     requests = [*WRITES[:3], (methods.KV_RANGE, {"key": b"k"})]
-
     await enable_authentication(api)
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)
     kv = KvApi(api.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)
     api.table.routes |= {route.method.path: route for route in kv.routes()}
-    barrier: Pending[None] = Pending()
-    monkeypatch.setattr(api.replica, "read_barrier", lambda: barrier)
+    barrier = hold_read_barrier(api, monkeypatch)
+
+    # Authentication is disabled while the calls wait for the barrier.
     calls = [start_call(api, method, token, **fields) for method, fields in requests]
     await api.replica.propose(user="root", auth_disable=pb.AuthDisableRequest())
     barrier.resolve(None)
+
     for call in calls:
         with pytest.raises(Refused, match="serves only root"):
             await call
@@ -129,10 +137,12 @@ async def test_a_permitted_read_is_admitted_again_after_it_has_waited(
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)
     kv = KvApi(api.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)
     api.table.routes |= {route.method.path: route for route in kv.routes()}
-    barrier: Pending[None] = Pending()
-    monkeypatch.setattr(api.replica, "read_barrier", lambda: barrier)
+    barrier = hold_read_barrier(api, monkeypatch)
+
+    # Authentication is disabled while the read waits for the barrier.
     call = asyncio.ensure_future(start_call(api, method, "ann", **fields))
     await api.replica.propose(user="root", auth_disable=pb.AuthDisableRequest())
     barrier.resolve(None)
+
     with pytest.raises(Refused, match="serves only root"):
         await call

@@ -26,6 +26,7 @@ async def client(api: MemberApi) -> GrpcClient:
 
 
 def revisions(client: GrpcClient, call: int) -> list[int]:
+    """Return the revisions of the events that the client has received on this call."""
     client.exchange()
     return [event.kv.mod_revision for response in client.responses(call, pb.WatchResponse) for event in response.events]
 
@@ -33,7 +34,10 @@ def revisions(client: GrpcClient, call: int) -> list[int]:
 async def test_events_are_written_before_the_put_is_acknowledged(api: MemberApi, client: GrpcClient) -> None:
     call = client.start_stream(CREATE)
     await client.run_loop()
-    assert await api.replica.propose(put=pb.PutRequest(key=b"k")).map(lambda _: revisions(client, call)) == [2]
+
+    # The callback of `map` runs when the put is acknowledged, before any other task.
+    written = api.replica.propose(put=pb.PutRequest(key=b"k"))
+    assert await written.map(lambda _: revisions(client, call)) == [2]
 
 
 async def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue(
@@ -41,6 +45,8 @@ async def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the
 ) -> None:
     call = client.start_stream(*[CREATE] * 3 * QUEUE_RESPONSES)
     await client.run_loop(20)
+
+    # The callback of `map` runs when the put is acknowledged, before any other task.
     written = api.replica.propose(put=pb.PutRequest(key=b"k"))
     assert await written.map(lambda _: api.state.watch_hub.statistics()["slow_watchers"]) == 0
     assert revisions(client, call) == [2] * 3 * QUEUE_RESPONSES
@@ -54,12 +60,17 @@ async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: 
     call = client.start_stream(CREATE)
     await client.run_loop()
     await api.put(b"k")
+
+    # With almost no window, the stream's queue fills up and the watcher falls behind.
     set_window(100)
     for _ in range(2 * QUEUE_RESPONSES):
         await api.put(b"k")
     hub = api.state.watch_hub
+
     assert hub.statistics()["pending_responses"] == QUEUE_RESPONSES
     assert hub.statistics()["slow_watchers"] == 1
+
+    # The client reads again, while more writes arrive.
     set_window(60_000)
     await asyncio.gather(*(api.put(b"k") for _ in range(3)))
     await client.run_loop(20)
@@ -69,9 +80,12 @@ async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: 
 async def test_the_requests_of_a_connection_are_spread_over_loop_iterations(api: MemberApi, client: GrpcClient) -> None:
     for _ in range(10):
         client.start_stream(*[CREATE] * 100)
+
+    # Count the watchers after each iteration of the loop.
     created = [0]
     for _ in range(20):
         await client.run_loop(1)
         created.append(api.state.watch_hub.statistics()["watchers"])
+
     assert created[-1] == 1000
     assert max(later - earlier for earlier, later in pairwise(created)) <= 200

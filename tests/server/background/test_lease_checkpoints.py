@@ -32,7 +32,7 @@ class WrongExpiry(AssertionError):
 
 @dataclass
 class Entry:
-    """A log entry: a checkpoint's `remaining`, or None to revoke. `told` is called when its proposer applies it."""
+    """A log entry: a checkpoint's `remaining`, or None to revoke. `reported` is called when its proposer applies it."""
 
     lease: int
     remaining: int | None
@@ -84,9 +84,11 @@ class Group:
         ttl = lessor.renew(lease, self.now)
         if not ttl:
             return
+
         if not lessor.is_checkpointed(lease):
             self.kept_until[lease] = self.now + ttl
             return
+
         leader = self.leader
         term = self.term
 
@@ -130,11 +132,13 @@ class Group:
         """Elect another leader, which has some of the proposed entries. The old one may continue to propose."""
         self.commit()
         self.proposed.clear()
+
         old = self.leader
         self.leader = self.random.choice([member for member in self.members if member is not self.leader])
         self.term += 1
         self.apply(self.leader)
         self.leader.lessor.promote(self.now, EXTEND)
+
         for lease in self.leader.lessor.ids():
             if self.now + self.leader.lessor.remaining(lease, self.now) < self.kept_until[lease]:
                 raise WrongExpiry(f"the next leader lets lease {lease} end before {self.kept_until[lease]}")
@@ -144,14 +148,17 @@ class Group:
             self.renew(RENEWED)
             reported = old.lessor.checkpoints(self.now, 500)
             self.log += [Entry(lease, left, self.term, self.term - 1) for lease, left in reported]
+
         self.apply(old)
         old.lessor.demote()
         self.elections += 1
+
         if self.random.random() < 0.3:
             place = self.members.index(old)
             self.members[place] = Member(old.backend.copy(), old.applied)
 
     def check_members_agree(self) -> None:
+        """Check that all members would give a new leader the same TTLs."""
         for member in self.members:
             self.apply(member)
         states = [
@@ -171,6 +178,7 @@ def simulate(seed: int) -> None:
     group.grant(RENEWED, 2 * LONG)
     group.grant(NOT_RENEWED, LONG)
     group.grant(SHORT, 200)
+
     next_election = 0.0
     while NOT_RENEWED in group.leader.lessor:
         group.now += group.random.choice((0.5, 5.0, 50.0))
@@ -184,6 +192,7 @@ def simulate(seed: int) -> None:
         if group.now > next_election:
             group.elect()
             next_election = group.now + group.random.uniform(0.2, 4.0) * INTERVAL
+
         if group.now > LONG + group.elections * 1.2 * INTERVAL:
             raise WrongExpiry(f"a lease of {LONG} s lives after {group.now} s and {group.elections} elections")
         group.check_members_agree()

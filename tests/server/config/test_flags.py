@@ -19,6 +19,7 @@ from coord.server.config.server_config import ServerConfig
 
 
 def config_of(*argv: str) -> ServerConfig:
+    """Return the configuration for this command line."""
     given, rest = flags.split(argv)
     assert rest == []
     return flags.build(given)
@@ -118,6 +119,7 @@ def test_feature_gates_set_the_same_fields_as_flags() -> None:
     assert config.initial_corrupt_check is True
     assert config.lease_checkpoint_persist is False
     assert not config_of("--feature-gates=LeaseCheckpoint=false").lease_checkpoint
+
     older = config_of("--experimental-enable-lease-checkpoint", "--experimental-corrupt-check-time=10m")
     assert older.lease_checkpoint is True
     assert older.corrupt_check_s == 600
@@ -244,6 +246,7 @@ def test_an_unknown_variable_is_a_warning() -> None:
 
 
 def read(tmp_path: Path, text: str) -> dict[str, str]:
+    """Return the flags that a configuration file with this text sets."""
     path = tmp_path / "etcd.yml"
     path.write_text(text)
     return from_file(str(path))
@@ -256,6 +259,7 @@ def test_a_file_uses_the_names_of_the_flags(tmp_path: Path) -> None:
         "listen-client-urls: http://127.0.0.1:1,http://127.0.0.1:2\nadvertise-client-urls: http://127.0.0.1:1\n"
         "watch-progress-notify-interval: 1000000000\nnonsense: 3\n",
     )
+
     config = flags.build(found)
     assert config.name == "x"
     assert config.max_txn_ops == 4
@@ -321,6 +325,7 @@ def test_a_bad_value_in_a_file_is_a_start_failure(tmp_path: Path) -> None:
 def test_unknown_keys_in_a_file_are_warnings(tmp_path: Path) -> None:
     path = tmp_path / "server.yaml"
     path.write_text("nmae: a\nwal-dir:\nsocket-options: 1\npeer-transport-security: {name: a, auto-tls: false}\n")
+
     warnings = configure([f"--config-file={path}"], {}).warnings
     named = [warning.split('"')[1] for warning in warnings if "unrecognized" in warning]
     assert named == ["nmae", "socket-options", "peer-transport-security.name"]

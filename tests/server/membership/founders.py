@@ -11,6 +11,7 @@ from coord.server.peers.peer_pb2 import Newcomer
 
 
 def founder(name: str, number: int, digest: bytes = b"", min_revision: int = 0, **flags: Any) -> Newcomer:
+    """Return what a founder says about itself. Its ID is `number`, or random if that is 0."""
     flags.setdefault("initial_cluster", "a=http://a:1,b=http://b:1")
     config = ServerConfig(name=name, initial_advertise_peer_urls=[f"http://{name}:1"], **flags)
     newcomer = describe(Newcomer(digest=digest, min_revision=min_revision), config, Random())

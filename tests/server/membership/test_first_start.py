@@ -47,6 +47,7 @@ def first_start(
 
 
 async def assert_waits(start: FirstStart, reason: str) -> None:
+    """Check that repeated attempts to start keep waiting for this reason."""
     for _ in range(3):
         with pytest.raises(Waiting, match=reason):
             await start._attempt()
@@ -57,11 +58,13 @@ async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path)
     b = MembersResponse(newcomer=founder("b", LAST_ID - 1, initial_cluster=founders))
     c = MembersResponse(newcomer=founder("c", LAST_ID, initial_cluster=founders))
 
+    # The founder waits until each of the others has stored its record.
     with first_start(tmp_path, {B: b, C: c}, founders) as start:
         for other in (b, c):
             await assert_waits(start, "not agreed")
             other.newcomer.founding.CopyFrom(start.own.founding)
 
+    # After a crash, it continues with the same record.
     with first_start(tmp_path, {B: b, C: c}, founders) as start:
         assert (await start._attempt()).founding == b.newcomer.founding
 
@@ -72,13 +75,16 @@ async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_use
 ) -> None:
     responses = {B: MembersResponse(newcomer=founder("b", LAST_ID))}
 
+    # The founder stores its record and crashes. The cluster is founded with that record.
     with first_start(tmp_path, responses) as start:
         await assert_waits(start, "not agreed")
         responses[B] = MembersResponse(cluster_id=9, members=start.own.founding.members, founding=start.own.founding)
 
+    # It may use its ID again, until a member shows that the ID has been in use.
     with first_start(tmp_path, responses) as start:
         old = start.own.member.ID
         assert (await start._attempt()).identity.member_id == old
+
         responses[C] = witness = copy.deepcopy(responses[B])
         if evidence == "connected":
             witness.seen.append(old)
@@ -86,11 +92,14 @@ async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_use
             witness.members[0].clientURLs.append("http://a:2")
         else:
             del witness.members[0]
+
         start.called_by(Introduction(3, 3, (C,)))
         await assert_waits(start, "has not admitted")
         assert old != start.own.member.ID
+
         del responses[C]
 
+    # The old ID is not used after another restart either.
     with first_start(tmp_path, responses) as start:
         await assert_waits(start, "has not admitted")
 
@@ -101,6 +110,7 @@ async def test_a_server_that_a_member_has_contacted_founds_no_cluster(tmp_path: 
     with first_start(tmp_path, responses) as start:
         start.called_by(Introduction(3, 3, (C,)))
         await assert_waits(start, "has called from http://c:1")
+
         responses[C] = MembersResponse(cluster_id=9)
         await assert_waits(start, "cluster 9 has not admitted this member: it has no leader")
         assert not start.own.founding.members
@@ -124,6 +134,8 @@ async def test_an_added_member_is_taken_over_only_if_it_has_never_started(
 
     with first_start(tmp_path, responses) as start:
         assert (await start._attempt()).identity.member_id == 5
+
+        # Another member knows that member 5 has run before.
         start.called_by(Introduction(3, 3, (C,)))
         responses[C] = MembersResponse(**(added | evidence))
         await assert_waits(start, "has not admitted")

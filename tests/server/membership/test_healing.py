@@ -36,10 +36,12 @@ class Leader:
         self._healing = Healing(replica, network, verified_peers=True)
 
     async def admit(self, name: str, **request: Any) -> None:
+        """Ask the leader to admit an empty server, whose ID is `NEW`."""
         member = Member(ID=NEW, name=name, peerURLs=[f"http://{name}:1"])
         await self._healing.admit(Newcomer(member=member, **request))
 
     async def promotes(self) -> bool:
+        """Connect the new learner, and return whether the leader promotes it."""
         self.connected.add(NEW)
         await self._healing._promote(NEW)
         return not self.members.is_learner(NEW)
@@ -48,12 +50,17 @@ class Leader:
 @pytest.mark.parametrize(("voters", "needed"), [(2, 2), (3, 3), (4, 3), (5, 4)])
 async def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, needed: int) -> None:
     leader = Leader(voters, connected=needed - 1)
+
     with pytest.raises(Refused, match=f"unreachable: m{needed}.*coord member remove {needed}"):
         await leader.admit("new", join=True)
+
     leader.connected.add(needed)
     await leader.admit("new", join=True)
+
+    # The promotion needs the same quorum.
     leader.connected.remove(needed)
     assert not await leader.promotes()
+
     leader.connected.add(needed)
     assert await leader.promotes()
 
@@ -61,6 +68,8 @@ async def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, 
 async def test_a_promotion_counts_the_voters_that_an_earlier_leader_added() -> None:
     leader = Leader(2, connected=2)
     await leader.admit("new", join=True)
+
+    # A third voter, which is unreachable, appears only when the leader catches up with its log.
     leader.replica.wait_linearizable.side_effect = lambda: leader.members.put(Member(ID=3))
     assert not await leader.promotes()
 

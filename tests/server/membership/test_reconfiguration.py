@@ -99,6 +99,7 @@ def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
     for number in (1, 2, 3):
         members.put(Member(ID=number, isLearner=number == 3))
     removal = [MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=number)) for number in (1, 2)]
+
     members.change(removal[0])
     with pytest.raises(Refused) as caught:
         members.change(removal[1])
@@ -112,8 +113,10 @@ def test_a_replacement_inherits_the_role_and_the_urls(role: str, promoted: bool)
     members.put(Member(ID=1))
     kind = MembershipChange.JOIN if role == "catching up" else MembershipChange.ADD
     members.change(MembershipChange(kind=kind, member=Member(ID=2, peerURLs=["b"], isLearner=role != "voter")))
+
     members.change(MembershipChange(kind=MembershipChange.REPLACE, member=Member(ID=3, peerURLs=["x"]), replaced=2))
     members.load()
+
     assert members.list()[1:] == [Member(ID=3, peerURLs=["b"], isLearner=True)]
     assert members.is_removed(2) is True
     assert members.is_removed_url("b") is False

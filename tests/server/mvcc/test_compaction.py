@@ -21,22 +21,26 @@ def store(backend):
 
 
 def write(store: Store, *keys: bytes) -> None:
+    """Put each key in a revision of its own."""
     for key in keys:
         store.put(key, b"v", 0)
         store.commit()
 
 
 def records(backend: MemoryBackend) -> int:
+    """Return the number of records of keys, including old revisions."""
     return sum(1 for _ in backend.scan(Bucket.KEY))
 
 
 def test_compaction_yields_between_batches(store, backend):
     for _ in range(3):
         write(store, *(b"%d" % number for number in range(1500)))
+
     store.schedule_compaction(store.revision)
     slices = 0
     for _ in compact_steps(store):
         slices += 1
+
     assert slices >= 3
     assert records(backend) == 1500
     assert not is_compaction_pending(store)
@@ -45,6 +49,8 @@ def test_compaction_yields_between_batches(store, backend):
 def test_a_key_with_a_long_history_is_compacted_in_batches(store, backend):
     write(store, *[b"k"] * 3500)
     store.schedule_compaction(store.revision)
+
+    # After each batch: the records in the backend, and the old revisions in the index.
     left = [(records(backend), len(store.index.history[b"k"]) // HISTORY_ITEM_LEN) for _ in compact_steps(store)]
     assert left == [(count, count - 1) for count in range(3500 - BATCH, 1, -BATCH)]
     assert records(backend) == 1
@@ -53,10 +59,13 @@ def test_a_key_with_a_long_history_is_compacted_in_batches(store, backend):
 def test_compaction_continues_after_a_restart(store, backend):
     write(store, b"a", b"a", b"b", b"b")
     store.schedule_compaction(4)
+
+    # The process restarts before any record was deleted.
     copy = backend.copy()
     again = restored(copy)
     assert again.compact_revision == 4
     assert is_compaction_pending(again)
+
     for _ in compact_steps(again):
         pass
     assert not is_compaction_pending(again)
@@ -66,24 +75,28 @@ def test_compaction_continues_after_a_restart(store, backend):
 
 def test_a_compaction_scheduled_meanwhile_is_included(store, backend):
     write(store, *[b"k"] * 2500)
+
     store.schedule_compaction(1500)
     work = compact_steps(store)
     next(work)
+
     store.schedule_compaction(2400)
     for _ in work:
         pass
     assert store.finished_compaction == 2400
-    assert records(backend) == 2501 - 2400 + 1
+    assert records(backend) == 2501 - 2400 + 1  # revisions 2400 to 2501
 
 
 def test_a_read_in_progress_delays_the_compaction(store, backend):
     write(store, b"k", b"k", b"k")
+
     with store.pinned():
         store.schedule_compaction(4)
         work = compact_steps(store)
         for _ in range(5):
             next(work)
         assert read(store, b"k", None, 2)
+
     for _ in work:
         pass
     assert records(backend) == 1
@@ -100,6 +113,7 @@ def test_a_read_at_the_compact_revision_delays_nothing(store):
 def test_the_finished_compaction_is_stored_and_sealed(store, backend):
     backend.seal(9, 1)
     write(store, b"k", b"k")
+
     store.schedule_compaction(3)
     for _ in compact_steps(store):
         pass

@@ -19,8 +19,10 @@ def test_without_the_compiled_extension_the_hash_is_the_same_and_takes_small_ste
     store = Store(MemoryBackend())
     store.put(b"a", bytes(range(256)) * 400, 0)
     store.commit()
+
     compiled = digest(store, 2)
     assert len(list(hash_steps(store, 2))) == 1
+
     monkeypatch.setattr(google_crc32c, "implementation", "python")
     monkeypatch.setattr(google_crc32c, "extend", google_crc32c.python.extend)
     assert digest(store, 2) == compiled
@@ -35,6 +37,7 @@ def test_the_hash_covers_revision_keys_and_records_up_to_the_revision():
     store.commit()
     store.delete([b"a"])
     store.commit()
+
     up_to_two = digest(store, 2)
     expected = crc32c(0, b"key")
     for stored, record in backend.scan(Bucket.KEY):
@@ -54,6 +57,7 @@ def test_a_tombstone_at_the_compact_revision_is_not_hashed():
         store.schedule_compaction(3)
         for _ in compact_steps(store):
             pass
+
     two.compact_key(b"gone", 4)  # as an older member would have dropped it
     two.delete_compacted(9)
     assert digest(one, 3) == digest(two, 3)
@@ -68,9 +72,11 @@ def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
     store.schedule_compaction(3)
     store.delete([b"k"])
     store.commit()
+
     unscrubbed = digest(store, 4)
     for _ in compact_steps(store):
         pass
+
     expected = crc32c(0, b"key")
     for main in (3, 4):
         for stored, record, _ in store.scan_revision(main):
@@ -84,12 +90,15 @@ def test_a_compaction_during_hashing_does_not_change_the_hash():
         store.put(b"%d" % (number % 300), b"v" * 100, 0)
         store.commit()
     whole = digest(store, store.revision)
+
+    # The hashing has begun when the compaction starts.
     work = hash_steps(store, store.revision)
     next(work)
     store.schedule_compaction(store.revision)
     compaction = compact_steps(store)
     for _ in range(5):
         next(compaction)
+
     assert finish(work) == whole
     for _ in compaction:
         pass
@@ -102,10 +111,14 @@ def test_hashing_a_large_store_takes_several_steps():
         store.put(b"%d" % number, b"v" * 100, 0)
         store.commit()
     whole = digest(store, store.revision)
+
     work = hash_steps(store, store.revision)
     assert sum(1 for _ in work) >= 2
+
+    # A write during the hashing does not change the result.
     work = hash_steps(store, store.revision)
     next(work)
     store.put(b"later", b"v", 0)
     store.commit()
+
     assert finish(work) == whole

@@ -30,12 +30,11 @@ class Pair:
         self.compaction = compact_steps(self.store)
 
     def step(self) -> None:
-        verb = self.random.choices(
-            [self.write, self.read, self.compact, self.continue_compaction, self.restore],
-            [60, 25, 3, 8, 2],
-            k=1,
-        )[0]
-        verb()
+        """Take one random action, and check the invariants."""
+        actions = [self.write, self.read, self.compact, self.continue_compaction, self.restore]
+        [action] = self.random.choices(actions, [60, 25, 3, 8, 2], k=1)
+        action()
+
         check_key_index(self.store.index)
         assert self.store.revision == self.reference.revision
 
@@ -53,6 +52,7 @@ class Pair:
                 self.store.put(key, value, lease)
                 self.reference.put(key, value, lease)
             assert [self.store.get(key) for key in self.reference.live()] == self.reference.now()
+
         self.store.commit()
         self.reference.commit()
 
@@ -60,12 +60,14 @@ class Pair:
         revision = self.random.randint(-1, self.reference.revision + 2)
         start = self.random.choice(BOUNDS[:-1]) or b""
         end = self.random.choice(BOUNDS)
+
         try:
             self.store.check_readable(revision)
         except Refused:
             assert revision > self.reference.revision or revision < self.reference.compacted
             return
         assert self.reference.compacted <= revision <= self.reference.revision
+
         revision = max(revision, 0)
         expected = self.reference.range(start, end, revision)
         assert read(self.store, start, end, revision) == expected
@@ -83,6 +85,7 @@ class Pair:
             with pytest.raises(Refused):
                 self.store.schedule_compaction(revision)
             return
+
         self.store.schedule_compaction(revision)
         self.reference.compacted = revision
         self.compaction = compact_steps(self.store)
@@ -104,6 +107,7 @@ class Pair:
         stored = sum(
             len(self.store.index.revisions(key, 0, 10**9)) for key in self.store.index.select_with_deleted(b"", None)
         )
+
         above = [one for one in self.reference.log if one.main > mark]
         alive = len(self.reference.states[max(mark, 1)])
         at_mark = {one.key for one in self.reference.log if one.main == mark and one.deleted}
@@ -122,8 +126,10 @@ def test_random_histories(seed, monkeypatch):
     monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
     for module in ("store", "hash"):
         monkeypatch.setattr(f"coord.server.mvcc.{module}.SLICE", 3)
+
     pair = Pair(seed)
     for _ in range(150):
         pair.step()
+
     for revision in range(max(pair.reference.compacted, 1), pair.reference.revision + 1):
         assert read(pair.store, b"", None, revision) == pair.reference.range(b"", None, revision)

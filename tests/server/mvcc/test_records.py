@@ -36,6 +36,7 @@ kvs = st.tuples(st.binary(min_size=1, max_size=300), numbers, numbers, numbers, 
 def test_a_record_is_the_protobuf_encoding(kv):
     key, create, mod, version, value, lease = kv
     message = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease)
+
     encoded = encode_record(key, create or 1, mod or 1, version or 1, value, lease)
     message.create_revision = create or 1
     message.mod_revision = mod or 1
@@ -51,8 +52,10 @@ def test_fields_are_read_back(kv):
     ).SerializeToString()
     assert decode_record(data) == Record(key, create, mod, version, value, lease)
     assert record_key(data) == key
+
     stripped = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, lease=lease)
     assert without_value(data, lease=True) == stripped.SerializeToString()
+
     stripped.lease = 0
     assert without_value(data, lease=False) == stripped.SerializeToString()
 
@@ -61,12 +64,14 @@ def test_fields_are_read_back(kv):
 def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
     key, _, mod, _, value, lease = kv
     mod = mod or 1
+
     if deleted:
         record = encode_tombstones([key])[0]
         expected = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=mod))
     else:
         record = encode_record(key, 1, mod, 1, value, lease)
         expected = Event(kv=KeyValue.FromString(record))
+
     old = None if previous is None else encode_record(previous[0], 1, 1, 1, previous[4], previous[5])
     if old is not None:
         expected.prev_kv.MergeFromString(old)

@@ -16,7 +16,9 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
     rng = random.Random(page_keys)
     model = set(rng.sample(KEYS, 40))
     keys = SortedKeys(model)
+
     for _ in range(1000):
+        # Remove or add a random run of keys, in one call or one by one.
         density = rng.choice((0.2, 1))
         chosen = {key for key in KEYS[rng.randrange(-20, 120) :][: rng.randrange(120)] if rng.random() < density}
         if rng.random() < 0.5:
@@ -34,6 +36,7 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
             keys.add_sorted(new)
             model |= chosen
         assert list(keys) == sorted(model)
+
         start = rng.choice(KEYS)
         end = rng.choice([None, *KEYS])
         limit = rng.choice([None, *range(30)])

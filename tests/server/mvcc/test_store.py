@@ -45,12 +45,15 @@ def test_the_revision_does_not_go_back_over_compacted_tombstones(store, backend)
     delete(store, b"k")
     put(store, b"l")
     delete(store, b"l")
+
+    # Compact, and delete every record that is left.
     store.schedule_compaction(5)
     for key in (b"k", b"l"):
         store.compact_key(key, 5)
     store.delete_compacted(99)
     for stored, _ in list(backend.scan(Bucket.KEY)):
         backend.delete(Bucket.KEY, stored)
+
     assert restored(backend).revision == 5
 
 
@@ -63,6 +66,7 @@ def test_a_restored_store_knows_leases_of_live_keys(store, backend):
     put(store, b"gone", lease=5)
     delete(store, b"gone")
     put(store, b"negative", lease=-7)
+
     assert finish(Store(backend).load()) == {b"kept": 5, b"moved": 6, b"negative": -7}
 
 

@@ -37,28 +37,32 @@ async def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
         peers.set_members({3: [f"http://127.0.0.1:{silent.getsockname()[1]}"]})
+
+        # The member accepts the connection but never responds. It is removed during the call.
         question = asyncio.ensure_future(peers.call(3, HASH, HashRequest(), 60))
         await asyncio.sleep(0)
         peers.set_members({})
         with pytest.raises(Refused) as refused:
             await question
         assert refused.value.status == statuses.NO_LEADER
+
         await peers.stop()
 
 
 async def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "BUFFER_BYTES", 1 << 20)
     dropped: list[Message] = []
-
     events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
     peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), events)
     async with listener() as member:
         peers.set_members({3: [member.url]})
         await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
+
         for _ in range(30):  # the member cannot read here, because it runs on this loop
             peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
         peers.send([Message(Kind.HEARTBEAT, 3, 2)])
         assert {message.kind for message in dropped} == {Kind.APP}
+
         await until(lambda: member.kinds == {Kind.APP, Kind.HEARTBEAT})
         await peers.stop()
 
@@ -76,9 +80,14 @@ async def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch
     monkeypatch.setattr(connections.OutgoingConnection, "_connect", AsyncMock(side_effect=ConnectionRefusedError))
     urls = ["http://127.0.0.1:1"]
     certificates = Certificates(Security())
+
+    # The connection retries until the fake `sleep` cancels it, after ten simulated seconds.
     connection = connections.OutgoingConnection(urls, "/", certificates, tuple, _ignore, _ignore)
     await asyncio.wait([connection._task])
-    assert all(delay < 0.13 for delay, retry in zip(delays, accumulate(delays), strict=True) if retry - delay < 0.9)
+
+    retries = zip(delays, accumulate(delays), strict=True)
+    early_delays = [delay for delay, retried_at in retries if retried_at - delay < 0.9]
+    assert all(delay < 0.13 for delay in early_delays)
     assert delays[-1] == 0.5
 
 

@@ -42,6 +42,7 @@ class LogMachine(RuleBasedStateMachine):
         self.term += changes or len(same) < count
         terms = same + [self.term] * (count - len(same))
         new = [Entry(term, index + 1 + n, NORMAL, b"") for n, term in enumerate(terms)]
+
         assert self.log.accept(index, self.terms[index], new, self.log.committed + commit) == index + count
         if len(same) < count:
             self.terms = {at: term for at, term in self.terms.items() if at <= index + len(same)}
@@ -126,6 +127,7 @@ TestLog.settings = settings(max_examples=60, stateful_step_count=30, deadline=No
 def test_a_range_is_limited_by_size(sizes: list[int], max_size: int):
     """The result does not depend on how much of the log is on disk."""
     entries = [Entry(1, index, NORMAL, b"x" * size) for index, size in enumerate(sizes, 1)]
+
     cuts = []
     for stable in range(len(sizes) + 1):
         storage = MemoryStorage()
@@ -133,6 +135,7 @@ def test_a_range_is_limited_by_size(sizes: list[int], max_size: int):
         log = Log(storage, 1)
         log.append(entries[stable:])
         cuts.append([entry.index for entry in log.entries(1, len(sizes) + 1, max_size)])
+
     fitting = [n for n in range(len(sizes) + 1) if sum(sizes[:n]) <= max_size]
     expected = list(range(1, max(fitting[-1], min(1, len(sizes))) + 1))
     assert cuts == [expected] * len(cuts)

@@ -38,6 +38,7 @@ def test_compaction():
     assert storage.first_index() == 2
     assert storage.term(1) == 1
     assert terms(storage) == [2, 3, 4]
+
     storage.compact(3)
     assert storage.first_index() == 4
     assert storage.term(3) == 3
@@ -47,6 +48,7 @@ def test_compaction():
             storage.compact(index)
     with pytest.raises(Unavailable):
         storage.compact(5)
+
     storage.compact(4)
     assert storage.first_index() == 5
     assert storage.last_index() == 4
@@ -85,6 +87,7 @@ def test_an_older_snapshot_is_refused():
         storage.create_snapshot(2, CONF)
     with pytest.raises(SnapshotOutOfDate):
         storage.install(SnapshotMetadata(2, 2, CONF))
+
     storage.install(SnapshotMetadata(9, 4, CONF))
     assert storage.first_index() == 10
     assert storage.last_index() == 9
@@ -110,6 +113,7 @@ def test_compaction_index():
             storage.append([Entry(1, index, NORMAL, b"x" * draw.randrange(9)) for index in range(first, last + 1)])
             if draw.random() < 0.4:
                 storage.compact(draw.randint(storage.first_index(), last))
+
         size = draw.randrange(60)
         behind = storage.compaction_index(last, size)
         kept = (
@@ -117,5 +121,7 @@ def test_compaction_index():
             if last >= storage.first_index()
             else []
         )
+
+        # The expected index drops as few entries as possible to get within `size`.
         sizes = [sum(kept[dropped:]) for dropped in range(len(kept) + 1)]
         assert behind == storage.first_index() - 1 + next(dropped for dropped, left in enumerate(sizes) if left <= size)

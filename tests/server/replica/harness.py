@@ -73,6 +73,7 @@ class HeldLogWriter:
         return False
 
     def sync(self) -> None:
+        """Finish the oldest write."""
         self._done.pop(0)()
 
     def record_snapshot(self, mark: SnapshotMetadata) -> None:
@@ -93,12 +94,14 @@ class ReplicaHarness:
         self.log_writer = HeldLogWriter()
         self.fatal: list[BaseException] = []
         self.sealed: list[int] = []
+
         log = [Entry(1, index, NORMAL, data) for index, data in enumerate((b"", *unapplied), start=1)]
         conf = ConfState((IDENTITY.member_id,))
         recovered = Recovered(Metadata(IDENTITY.cluster_id, IDENTITY.member_id), HardState(1), entries=log)
         self.consensus = make_raft_driver(
             IDENTITY.member_id, recovered, 1, conf, first_term=1, election_ticks=10, catch_up=0
         )
+
         self.replica = Replica(
             IDENTITY,
             self.consensus,
@@ -114,6 +117,7 @@ class ReplicaHarness:
         self.replica.scheduler.budget = budget
 
     async def start(self) -> Replica:
+        """Elect the replica, and finish the two writes that this takes. Its log then has two entries."""
         self.consensus.campaign()
         starting = asyncio.ensure_future(self.replica.start())
         for _ in ("the vote", "the entry that opens the term"):

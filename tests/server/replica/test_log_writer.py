@@ -17,6 +17,8 @@ async def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path)
     failures: list[BaseException] = []
     worker = WorkerThread(asyncio.get_running_loop(), "test")
     writer = WalWriter(new_log(files, tmp_path), worker, metrics, failures.append)
+
+    # `persist` returns True if it has nothing to wait for. A new commit index alone needs no write.
     assert not writer.persist(Ready(HardState(1, 1, 0), [entry(1), entry(2)], must_sync=True), lambda: None)
     assert writer.persist(Ready(HardState(1, 1, 1)), lambda: None)
     assert writer.persist(Ready(HardState(1, 1, 2)), lambda: None)

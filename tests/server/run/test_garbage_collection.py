@@ -11,6 +11,8 @@ from coord.server.run.garbage_collection import GC_MAX_INTERVAL, IdleGarbageColl
 
 
 class CollectorHarness:
+    """A collector with a fake clock and `gc`. `calls` counts requests, and `old` is the oldest generation's count."""
+
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls = self.old = self.collected = 0
         self.now = 0.0
@@ -38,6 +40,7 @@ def test_a_busy_server_does_not_collect(monkeypatch: pytest.MonkeyPatch) -> None
     for _ in range(5):
         harness.calls += 1
         harness.collector.check()
+
     assert harness.collected == 0
     harness.collector.check()
     assert harness.collected == 1

@@ -33,5 +33,6 @@ def test_short_calls_between_two_checks_count_as_activity(monkeypatch: pytest.Mo
     pass_time(600, calling=True)
     pass_time(290, calling=False)
     assert not asked[0]
+
     pass_time(20, calling=False)
     assert asked[0]

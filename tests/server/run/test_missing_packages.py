@@ -21,6 +21,7 @@ def test_the_error_names_the_missing_package(flags, message, tmp_path):
     urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"]
     command = [sys.executable, "-c", program, f"--data-dir={tmp_path}", *urls, *flags]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
     assert done.returncode == 1
     assert message in done.stderr
     assert "Traceback" not in done.stderr

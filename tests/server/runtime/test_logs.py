@@ -14,6 +14,7 @@ def test_programs_that_format_log_lines_get_readable_text(caplog: pytest.LogCapt
         raise ValueError("no")
     except ValueError:
         log.exception("it failed")
+
     first, second = (record.getMessage() for record in caplog.records)
     assert first == "a member left member=m1 term=2"
     assert second.startswith("it failed\nTraceback")

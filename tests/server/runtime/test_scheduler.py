@@ -17,6 +17,7 @@ from coord.server.runtime.steps import STEP, WAIT, Steps
 
 
 def work(name: str, taken: list[str], costs: Iterable[int] = (STEP, STEP)) -> Steps[str]:
+    """Take one step for each cost, and record each step in `taken`."""
     for cost in costs:
         taken.append(name)
         yield cost
@@ -29,19 +30,25 @@ async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
     scheduler = Scheduler(asyncio.get_running_loop())
     results: list[Any] = [scheduler.run(work("read", [], [STEP // 2])) for _ in range(50)]
     assert results[:4] == ["read"] * 4
+
+    # Record the total work after each iteration of the loop.
     spent = [0, scheduler.spent]
     while not results[-1].done:
         await asyncio.sleep(0)
         spent.append(scheduler.spent)
+
     assert max(b - a for a, b in pairwise(spent)) <= scheduler.budget + scheduler.largest_step < 3 * STEP
 
 
 async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
     scheduler = Scheduler(asyncio.get_running_loop())
     taken = list[str]()
+
+    # "w" only waits, "a" and "b" share a lane, "c" has its own, and "!" applies entries.
     scheduler.start(work("w", taken, [WAIT]))
     jobs = [scheduler.start(work(name, taken), lane) for name, lane in (("a", 1), ("b", 1), ("c", 2))]
     scheduler.start(work("!", taken, [STEP] * 10), APPLY)
+
     assert [await job for job in jobs] == ["a", "b", "c"]
     assert "".join(taken) == "!!!!w!!!!a!!cacbb"
     with pytest.raises(Refused):
@@ -51,16 +58,19 @@ async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
 async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
     scheduler = Scheduler(asyncio.get_running_loop())
     taken = list[str]()
+
     first: Pending[None] = Pending()
     cancelled = after(first, lambda: scheduler.start(work("cancelled", taken)))
     first.resolve(None)
     cancelled.cancel()
     await asyncio.sleep(0)
+
     before = scheduler.start(work("before", taken))
     scheduler.stop()
     for job in (before, scheduler.start(work("after", taken))):
         with pytest.raises(Refused, match="stopped"):
             await job
+
     await asyncio.sleep(0)
     assert taken == []
 
@@ -70,6 +80,7 @@ def test_chained_work_does_not_start_after_a_failure() -> None:
     first: Pending[None] = Pending()
     chained = Chained(first, lambda: started.append(1))
     assert started == []
+
     first.fail(Refused(statuses.TIMED_OUT))
     assert started == []
     assert isinstance(chained.error, Refused)

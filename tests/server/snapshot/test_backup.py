@@ -58,6 +58,7 @@ class BackupSetup:
         return next(float(line.split()[1]) for line in lines if line.startswith(f"coord_backup_{name} "))
 
     def save_one(self) -> list[Path]:
+        """Run a server until it has a recent backup, and return all files."""
         with self.server(3600):
             until(lambda: self.metric("age_seconds") < 3600, "a backup")
         return self.files()
@@ -71,20 +72,26 @@ def site(tmp_path: Path) -> Iterator[BackupSetup]:
 
 def test_backups_are_rotated_and_can_be_restored(site: BackupSetup, tmp_path: Path) -> None:
     [first] = site.save_one()
+
+    # Backups of another member and of another cluster, which the rotation must leave alone.
     member, cluster, _ = first.name.split("-")
     other_member, other_cluster = (first.with_name(first.name.replace(owner_id, "1")) for owner_id in (member, cluster))
     other_member.touch()
     other_cluster.touch()
+
     with site.server(0.02) as server, coord.connect(server.url) as client:
         client.put("key", "value")
         before = set(site.files("*.db")) - {other_member, other_cluster}
         until(lambda: not before & set(site.files()), "the backups from before the write are deleted")
+
     other_member.unlink()
     other_cluster.unlink()
     assert len(site.files()) in (2, 3)  # the server may have stopped before it deleted the oldest
+
     newest = site.files()[-1]
     assert newest.stat().st_mode & 0o777 == 0o600
     assert newest.parent.stat().st_mode & 0o777 == 0o700
+
     restore(newest, ServerConfig(data_dir=str(tmp_path / "restored")))
     with EmbeddedServer(tmp_path / "restored") as server, coord.connect(server.url) as client:
         assert [item.value for item in client.range("key").items] == [b"value"]
@@ -110,11 +117,13 @@ def full_disk(state: Any) -> Iterator[bytes]:
 )
 def test_a_failure_leaves_server_and_backups_alone(site: BackupSetup, module: Any, name: str, replacement: Any) -> None:
     saved = site.save_one()
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, name, replacement)
         with site.server(0.02) as server, coord.connect(server.url) as client:
             until(lambda: site.metric("failures_total") >= 3, "repeated attempts")
             client.put("key", "value")
+
     assert site.files() == saved
 
 
@@ -140,21 +149,25 @@ def revision_of(path: Path) -> int:
 
 async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Path) -> None:
     file = tmp_path / "saved"
-
     options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms"]
     async with three_members(tmp_path, options=options) as (leader, follower, _):
         scheduled = follower._backups
         assert scheduled is not None
         async with coord.aio.connect([*follower.urls, *leader.urls]) as client:
+            # The follower receives nothing, so it misses revision 2 and its scheduled backups fail.
             with patch.object(follower.member.network, "receive"):
                 await put(leader)
                 await eventually(lambda: follower.member.replica.pending_count)
                 follower.member.replica.fail_pending()  # instead of waiting for the timeout
                 await eventually(lambda: scheduled.failures)
+
                 with pytest.raises((CallTimeout, Unavailable)):
                     await client.maintenance.snapshot(file, endpoint=follower.urls[0], timeout=0.3)
+
                 await client.maintenance.snapshot(file, endpoint=follower.urls[0], stale=True)
                 assert revision_of(file) < 2
+
+                # Without an endpoint, the client fails over to the leader.
                 await client.maintenance.snapshot(file, timeout=30)
                 assert revision_of(file) == 2
 
@@ -164,6 +177,7 @@ async def test_the_backups_of_a_removed_member_are_rotated_out(tmp_path: Path) -
     async with three_members(tmp_path, options=options) as (leader, _, other):
         removed = other.member.identity.member_id
         await eventually(lambda: list(tmp_path.glob(f"backups/{removed:x}-*.db")))
+
         change = MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=removed))
         await leader.member.replica.propose_change(change)
         await eventually(lambda: not list(tmp_path.glob(f"backups/{removed:x}-*.db")))

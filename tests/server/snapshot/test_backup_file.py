@@ -20,6 +20,7 @@ from coord.server.storage.memory_backend import MemoryBackend
 
 
 def snapshot_of(backend: MemoryBackend) -> bytes:
+    """Return a snapshot file: the database, followed by its SHA-256 of 32 bytes."""
     tree = b"".join(tree_parts(backend))
     data = bbolt.first_pages(len(tree)) + tree
     return data + sha256(data).digest()
@@ -42,15 +43,18 @@ def backend() -> MemoryBackend:
 def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     file.write_bytes(snapshot_of(backend))
+
     with open_backup(file) as database:
         status = read_status(database)
     assert status.revision == 9002
     assert status.keys == 8999
     assert status.size == file.stat().st_size - 32
+
     restore(file, ServerConfig(data_dir=str(tmp_path / "data")))
     restored = LmdbBackend.open(RealFiles(), tmp_path / "data" / "member" / "db")
     for bucket in (Bucket.KEY, Bucket.AUTH_USERS):
         assert list(restored.scan(bucket)) == list(backend.scan(bucket))
+
     restored.close()
 
 
@@ -58,6 +62,7 @@ def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     config = ServerConfig(data_dir=str(tmp_path / "data"))
     saved = snapshot_of(MemoryBackend())
+
     for data, message in (
         (saved.replace(b"clusterVersion", b"clusterVersiom"), "expected sha256"),
         (saved[:-32], "snapshot missing hash but --skip-hash-check=false"),
@@ -67,6 +72,8 @@ def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
         with pytest.raises(BackupRefused, match=message):
             restore(file, config)
     assert not (tmp_path / "data").exists()
+
+    # A file without a hash can be restored on request, but not over existing data.
     file.write_bytes(saved[:-32])
     restore(file, config, check_hash=False)
     with pytest.raises(BackupRefused, match="not empty"):
@@ -75,11 +82,13 @@ def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("first_page_damaged", [False, True])
 def test_a_value_cannot_imitate_a_meta_page(first_page_damaged: bool) -> None:
+    # A value that consists of valid meta pages, aligned with the pages of the file.
     fields = bbolt._META_FIELDS.pack(bbolt._MAGIC, 2, bbolt.PAGE, 0, 2, 0, 0, 3, 1 << 60)
     meta = (bytes(16) + fields + bbolt._CHECKSUM.pack(bbolt._fnv64(fields))).ljust(1024, b"\0")
     value = (meta * 300)[33:]  # page header, element and key come first
     tree = b"".join(bbolt.tree_pages([(b"key", [(b"k", value)])]))
     data = bbolt.first_pages(len(tree)) + tree
+
     assert data[8 * bbolt.PAGE :].startswith(meta)
     if first_page_damaged:
         with pytest.raises(bbolt.DamagedFile):
@@ -89,7 +98,7 @@ def test_a_value_cannot_imitate_a_meta_page(first_page_damaged: bool) -> None:
 
 
 def test_a_cycle_of_branches_is_refused() -> None:
-    branch = bbolt._branch_page(2, [(b"", 2)] * 100)
+    branch = bbolt._branch_page(2, [(b"", 2)] * 100)  # page 2, all of whose children are page 2
     tree = branch + bbolt._leaf_page(3, [(b"key", bytes((2, *bytes(15))))], bbolt._BUCKET)
     with pytest.raises(bbolt.DamagedFile):
         list(bbolt.Database(bbolt.first_pages(len(tree)) + tree).scan(b"key"))
@@ -100,6 +109,8 @@ def test_no_branch_has_a_single_child(leaves: int) -> None:
     """Otherwise bbolt would fail when the only child's last key is deleted."""
     pairs = [(b"%03d" % number, b"x" * 3000) for number in range(leaves)]
     pages = list(bbolt.tree_pages([(b"key", pairs)]))
+
+    # Byte 8 of a page is 1 for a branch, and bytes 10 and 11 count its children.
     children = [int.from_bytes(page[10:12], "little") for page in pages if page[8] == 1]
     assert sum(children) == (leaves + len(children) - 1 if leaves > 1 else 0)
     assert 1 not in children

@@ -31,6 +31,7 @@ INPUTS = int(os.environ.get("COORD_FUZZ_INPUTS", "300"))
 
 @pytest.fixture
 def original(tmp_path: Path) -> bytes:
+    """A valid snapshot with keys, a lease, a compaction, a role and a user."""
     with EmbeddedServer() as server, coord.connect(server.url) as client:
         lease = client.lease.grant(600).id
         for number in range(60):
@@ -44,8 +45,10 @@ def original(tmp_path: Path) -> bytes:
 
 
 def mutate(original: bytes, random: Random) -> bytes:
+    """Return the snapshot without its hash, with a few random defects."""
     data = bytearray(original[:-32])
     pages = range(0, len(data), PAGE)
+
     for _ in range(random.choice((1, 1, 2, 5))):
         page = random.choice(pages)
         at = page + random.randrange(random.choice((16, 100, PAGE)))
@@ -61,6 +64,7 @@ def mutate(original: bytes, random: Random) -> bytes:
                 data[page + 8 : page + PAGE] = data[other + 8 : other + PAGE]
             case _:
                 data[at : page + PAGE] = bytes(page + PAGE - at)
+
     return bytes(data if random.randrange(20) else data[: random.randrange(len(data))])
 
 
@@ -77,6 +81,7 @@ def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
     target = tmp_path / "new" / "data"
     config = ServerConfig(data_dir=str(target))
     outcomes: Counter[str] = Counter()
+
     for seed in range(INPUTS):
         data = mutate(original, Random(seed))
         try:
@@ -98,5 +103,6 @@ def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
             read_all_keys(target)
             shutil.rmtree(target.parent)
             outcomes["restored"] += 1
+
     print(outcomes)
     assert len(outcomes) == 2

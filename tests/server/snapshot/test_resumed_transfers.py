@@ -50,6 +50,7 @@ def directory(tmp_path: Path) -> Iterator[DataDir]:
 
 
 def parts_of(sender: LmdbBackend, name: bytes = b"one", after: Position | None = None) -> list[StateResponse]:
+    """Return the parts of a snapshot with this name."""
     with sender.database_reader() as reader:
         parts = [part for part, _ in state_parts(reader, after or Position())]
     for part in parts:
@@ -58,12 +59,14 @@ def parts_of(sender: LmdbBackend, name: bytes = b"one", after: Position | None =
 
 
 def open_receiver(directory: DataDir) -> IncomingSnapshot:
+    """Open the receiving side, which continues an earlier transfer if there is one."""
     incoming = IncomingSnapshot(FILES, directory.incoming, b"identity", MAP_SIZE)
     incoming.open()
     return incoming
 
 
 def received_records(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
+    """Return the records that have been received."""
     backend = LmdbBackend.open(FILES, directory.incoming, map_size=MAP_SIZE)
     try:
         return {bucket: dict(backend.scan(bucket)) for bucket in (Bucket.KEY, Bucket.LEASE, Bucket.MEMBERS)}
@@ -81,6 +84,8 @@ def test_a_transfer_can_continue_after_any_part(sender: LmdbBackend) -> None:
 
 def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: LmdbBackend, directory: DataDir) -> None:
     parts = parts_of(sender)
+
+    # The receiver is closed twice, and keeps all parts.
     at = 0
     for stop in (2, 5):
         receiver = open_receiver(directory)
@@ -89,16 +94,22 @@ def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: Lm
         at = receiver.request().parts
         assert at == stop
         receiver.close()
+
+    # It is killed, and keeps those that were flushed.
     killed = open_receiver(directory)
     assert killed.request().parts == 5
+
     for part in parts[5:8]:
         killed.add(part)
     killed.backend.close()  # chunks that were not flushed are lost
     last = open_receiver(directory)
     assert 5 <= last.request().parts < 8
     assert last.request().checksum == parts[last.request().parts - 1].checksum
-    assert [last.add(part) for part in parts[last.request().parts :]][-1]
+
+    completed = [last.add(part) for part in parts[last.request().parts :]]
+    assert completed[-1]
     assert last.backend.applied == (9, 2)
+
     last.close()
     assert received_records(directory)[Bucket.KEY] == {b"%03d" % number: b"value %d" % number for number in range(80)}
     assert b"lease" in received_records(directory)[Bucket.LEASE]
@@ -108,12 +119,15 @@ def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directo
     receiver = open_receiver(directory)
     for part in parts_of(sender, b"one")[:4]:
         receiver.add(part)
+
+    # The sender's state changes, and it sends another snapshot.
     sender.delete(Bucket.KEY, b"000")
     sender.seal(10, 2)
     sender.flush()
     for part in parts_of(sender, b"two"):
         receiver.add(part)
     receiver.close()
+
     assert b"000" not in received_records(directory)[Bucket.KEY]
     assert len(received_records(directory)[Bucket.KEY]) == 79
 
@@ -123,12 +137,15 @@ def test_an_unexpected_part_is_refused(sender: LmdbBackend, directory: DataDir, 
     parts = parts_of(sender)
     receiver = open_receiver(directory)
     receiver.add(parts[0])
+
     bad = {"doubled": parts[0], "left out": parts[2]}.get(defect, parts[1])
     if defect == "damaged":
         bad.values[0] = b"wrong"
     if defect == "of another state":
         bad.snapshot = b"two"
+
     with pytest.raises(PartRefused):
         receiver.add(bad)
+
     receiver.discard()
     assert not directory.incoming.exists()

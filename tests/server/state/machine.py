@@ -34,9 +34,11 @@ class Machine:
         self.index = self.backend.applied[0]
 
     def restarted(self) -> Machine:
+        """Return a machine that starts from a copy of the stored data."""
         return Machine(self.backend.copy())
 
     def apply(self, **body: Any) -> Any:
+        """Apply a command, check the invariants, and return the response."""
         response = self.sm.apply(Envelope(version=1, **body))
         self.index += 1
         self.backend.seal(self.index, TERM)

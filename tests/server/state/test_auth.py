@@ -28,6 +28,7 @@ SAMPLE = [
 
 
 def keys(*ranges: KeyRange) -> set[bytes]:
+    """Return the keys of `SAMPLE` that are in any of these ranges."""
     spans = [bounds(*key_range) for key_range in ranges]
     return {key for key in SAMPLE for start, end in spans if start <= key and (end is None or key < end)}
 
@@ -42,11 +43,13 @@ def test_a_range_is_permitted_if_all_its_keys_are(granted: list[KeyRange], wante
 def test_users_and_roles_survive_a_restart() -> None:
     machine = Machine()
     assert (machine.sm.auth.enabled, machine.sm.auth.revision) == (False, 1)  # as in a directory from an older version
+
     machine.apply(user_add=pb.AuthUserAddRequest(name="root", hashedPassword="aGFzaA=="))
     machine.apply(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
     machine.apply(role_add=pb.AuthRoleAddRequest(name="r"))
     machine.apply(role_grant_permission=pb.AuthRoleGrantPermissionRequest(name="r", perm=auth_pb2.Permission(key=b"k")))
     machine.apply(auth_enable=pb.AuthEnableRequest())
+
     before = machine.sm.auth
     after = machine.restarted().sm.auth
     assert after.enabled is True
@@ -69,10 +72,13 @@ def test_use_keeps_a_token_alive_and_time_ends_it() -> None:
     logins.add("used", "ann")
     logins.add("idle", "ann")
     logins.add("other", "bob")
+
     now[0] = 9.0
     assert logins.use("used") == "ann"
+
     now[0] = 10.0
     assert [logins.use(token) for token in ("used", "idle", "unknown")] == ["ann", None, None]
+
     logins.add("new", "bob")
     logins.remove("ann")
     assert [logins.use(token) for token in ("used", "new")] == [None, "bob"]
@@ -84,6 +90,7 @@ def with_lease(attached: Iterable[bytes], granted: Iterable[KeyRange]) -> StateM
     state.apply(Envelope(lease_grant=pb.LeaseGrantRequest(ID=7, TTL=60)))
     for key in attached:
         state.apply(Envelope(put=pb.PutRequest(key=key, lease=7)))
+
     for name in ("root", "ann"):
         state.apply(Envelope(role_add=pb.AuthRoleAddRequest(name=name)))
         state.apply(Envelope(user_add=pb.AuthUserAddRequest(name=name)))
@@ -105,9 +112,12 @@ def test_a_put_needs_permission_for_all_keys_of_its_lease(granted: list[KeyRange
     state = with_lease(keys(*granted), granted)
     body: dict[str, Any] = {"txn": {"success": [{"request_put": ATTACH}]}} if in_txn else {"put": ATTACH}
     state.apply(Envelope(user="ann", **body))
+
+    # Root attaches another key. Ann may then use the lease only if she may write that key too.
     state.apply(Envelope(user="root", put=pb.PutRequest(key=extra, lease=7)))
     with nullcontext() if extra in keys(*granted) else refusal(statuses.PERMISSION_DENIED_STATUS):
         state.apply(Envelope(user="ann", **body))
+
     state.apply(Envelope(user="root", delete_range=pb.DeleteRangeRequest(key=extra)))
     state.apply(Envelope(user="ann", **body))
 
@@ -128,6 +138,8 @@ def test_the_check_of_a_lease_does_not_visit_all_its_keys() -> None:
     for number in range(2000):
         state.lessor.attach(7, Key(b"%c/%d" % (b"am"[number % 2], number)))
     state.apply(Envelope(user="ann", put=ATTACH))
+
+    # Count the comparisons of keys that two further puts need.
     visits = 0
     state.apply(Envelope(user="ann", txn={"success": [{"request_put": ATTACH}]}))
     state.apply(Envelope(user="ann", put=ATTACH))

@@ -32,6 +32,7 @@ def test_a_restart_restores_everything(machine):
     machine.delete(b"l")
     machine.alarm(pb.AlarmRequest.ACTIVATE, pb.NOSPACE)
     machine.compact(3)
+
     again = machine.restarted()
     again.check()
     assert again.sm.revision == 5
@@ -45,12 +46,14 @@ def test_a_restart_restores_everything(machine):
 
 
 def test_hash_kv_returns_revision_and_compacted_revision(machine):
-    assert machine.hash_kv().hash == 1084519789
+    assert machine.hash_kv().hash == 1084519789  # the hash of an empty store
     assert machine.hash_kv().compact_revision == -1
+
     machine.put(b"k")
     machine.put(b"k")
     assert machine.hash_kv(2).hash_revision == 2
     assert machine.hash_kv(0) == machine.hash_kv(3)
+
     machine.compact(3)
     assert machine.hash_kv(3).compact_revision == 3
     with refusal(COMPACTED):
@@ -63,11 +66,13 @@ def test_hash_kv_returns_revision_and_compacted_revision(machine):
 def test_member_attributes_are_kept_and_cluster_responses_have_no_revision(machine):
     machine.put(b"k")
     machine.sm.members.put(Member(ID=10))
+
     response = machine.apply(
         member_attributes=Envelope(
             member_attributes={"member_id": 10, "name": "one", "client_urls": ["http://127.0.0.1:2379"]}
         ).member_attributes
     )
+
     assert response.header.revision == 0
     members = machine.restarted().sm.members.list()
     assert [(member.ID, member.name, list(member.clientURLs)) for member in members] == [
@@ -81,6 +86,7 @@ def test_attributes_of_an_unknown_member_are_ignored(machine):
 
 
 def change(machine, kind, **member):
+    """Apply a membership change, and return the IDs of the members."""
     body = MembershipChange(kind=kind, member=Member(**member))
     return [member.ID for member in machine.apply(membership_change=body)]
 
@@ -96,6 +102,7 @@ def test_a_removed_member_id_is_never_accepted_again(machine):
         change(machine, "PROMOTE", ID=1)
     assert change(machine, "PROMOTE", ID=2) == [1, 2]
     assert change(machine, "REMOVE", ID=1) == [2]
+
     again = machine.restarted()
     with refusal(MEMBER_EXISTS):
         change(again, "ADD", ID=1, peerURLs=["http://a:1"])
@@ -113,7 +120,8 @@ def test_an_entry_of_an_unknown_kind_stops_the_machine(machine):
 def test_the_same_log_leads_to_the_same_bytes():
     one = Machine()
     two = Machine()
-    two.now = 5e6
+    two.now = 5e6  # the clocks differ
+
     for machine in (one, two):
         machine.grant(7)
         machine.grant(8, 5)
@@ -123,4 +131,5 @@ def test_the_same_log_leads_to_the_same_bytes():
         machine.revoke(8)
         machine.alarm(pb.AlarmRequest.ACTIVATE, pb.NOSPACE, 3)
         machine.compact(20)
+
     assert one.backend._maps == two.backend._maps

@@ -29,6 +29,7 @@ def test_an_expired_lease_keeps_its_keys_until_it_is_revoked(machine):
     assert keep_alive(machine, 7) == 0
     assert machine.sm.lessor.due(machine.now) == [7]
     assert machine.keys() == [b"k"]
+
     machine.revoke(7)
     assert machine.keys() == []
 
@@ -40,4 +41,5 @@ def test_a_checkpoint_shortens_the_ttl_under_the_next_leader(machine):
             checkpoints=[pb.LeaseCheckpoint(ID=7, remaining_TTL=400), pb.LeaseCheckpoint(ID=99, remaining_TTL=1)]
         )
     )
+
     assert time_to_live(machine.restarted(), 7).TTL == 400

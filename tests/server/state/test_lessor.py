@@ -25,6 +25,7 @@ def lessor(backend):
 
 
 def restarted(backend: MemoryBackend, keys: dict[bytes, int] | None = None) -> Lessor:
+    """Return a lessor that is loaded from the backend. `keys` maps keys to their leases."""
     lessor = Lessor(backend, min_ttl=2)
     finish(lessor.load(keys or {}))
     return lessor
@@ -74,6 +75,7 @@ def test_a_lease_that_is_not_revoked_is_due_again_after_three_seconds(lessor):
     assert lessor.due(5.0) == [1]
     assert lessor.due(7.9) == []
     assert lessor.due(8.0) == [1]
+
     lessor.forget(1)
     assert lessor.due(20.0) == []
     assert len(lessor._revoking) == 0
@@ -109,10 +111,12 @@ def test_leases_are_listed_nearest_expiry_first(lessor):
 def test_a_pause_of_the_process_lengthens_every_lease(lessor):
     lessor.grant(1, 5, 0.0)
     lessor.grant(2, 7, 0.0)
+
     lessor.lengthen_all(60.0)
     assert lessor.due(64.9) == []
     assert lessor.remaining(1, 64.0) == 1.0
     assert lessor.due(65.0) == [1]
+
     lessor.grant(3, 5, 65.0)
     assert lessor.next_due() == 67.0
     assert lessor.due(70.0) == [2, 1, 3]
@@ -122,6 +126,7 @@ def test_a_pause_does_not_extend_a_lease_that_is_being_revoked(lessor):
     lessor.grant(1, 5, 0.0)
     lessor.attach(1, b"lock")
     assert lessor.due(5.0) == [1]
+
     lessor.lengthen_all(60.0)
     assert lessor.renew(1, 65.1) == 0, "a lease that is being revoked must not be renewed"
     assert lessor.is_expired(1, 65.1)
@@ -162,20 +167,25 @@ def test_promotion_gives_every_lease_its_full_ttl_and_an_extension(lessor, backe
 def test_promotion_uses_the_remaining_ttl_of_a_checkpoint(lessor, backend):
     lessor.grant(1, 1000, 0.0)
     lessor.checkpoint(1, 300)
-    lessor.checkpoint(99, 300)
+    lessor.checkpoint(99, 300)  # an unknown lease is ignored
     again = restarted(backend)
     again.promote(0.0, 0.0)
+
     assert again.remaining(1, 0.0) == 300.0
     again.renew(1, 1.0)
     assert again.is_checkpointed(1), "a local renewal must not clear a replicated checkpoint"
+
+    # A replicated checkpoint of 0 restores the full TTL.
     again.checkpoint(1, 0)
     assert not again.is_checkpointed(1)
+
     again.promote(1.0, 0.0)
     assert again.remaining(1, 1.0) == 1000.0
     assert restarted(backend).failover_ttl(1) == 1000
 
 
 def checkpointing() -> Lessor:
+    """Return a leader's lessor that makes checkpoints every 300 seconds."""
     lessor = Lessor(MemoryBackend(), checkpoint_interval=300.0)
     lessor.promote(0.0, 0.0)
     return lessor
@@ -186,6 +196,8 @@ def test_checkpoints_are_for_long_leases():
     lessor.grant(1, 1000, 0.0)
     lessor.grant(2, 300, 0.0)
     lessor.grant(3, 310, 0.0)
+
+    # `checkpoints(now, limit)` returns pairs of a lease and its remaining TTL.
     assert lessor.checkpoints(299.0, 10) == []
     assert lessor.checkpoints(300.5, 10) == [(1, 700), (3, 10)]
     assert lessor.checkpoints(599.0, 10) == []
@@ -206,6 +218,7 @@ def test_a_pending_checkpoint_is_known():
     assert not lessor.is_checkpointed(1)
     assert lessor.checkpoints(300.0, 10) == [(1, 700)]
     assert lessor.is_checkpointed(1), "a proposed checkpoint must count before it is committed"
+
     lessor.checkpoint(1, 700)
     lessor.checkpoint(1, 0)
     assert not lessor.is_checkpointed(1)
@@ -238,6 +251,7 @@ def test_a_demoted_member_revokes_nothing(lessor):
     lessor.demote()
     assert lessor.due(100.0) == []
     assert len(lessor._revoking) == 0
+
     lessor.promote(100.0, 0.0)
     assert lessor.due(105.0) == [1]
 
@@ -256,14 +270,17 @@ def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backen
     lessor = Lessor(backend)
     for lease in range(1, 4001):
         lessor.grant(lease, 10, 0.0)
+
     lessor.promote(0.0, 0.0)
     assert len(lessor._queue) <= SCHEDULED_PER_CALL
     assert lessor.remaining(1, 0.0) == 10
+
     for second in range(4):
         found = all_due(lessor, 10.0 + second)
         assert len(found) == REVOKES_PER_SECOND
         for lease in found:
             lessor.forget(lease)
+
     check_lessor(lessor)
 
 
@@ -271,6 +288,7 @@ def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
     lessor = Lessor(backend)
     for lease in range(1, 4001):
         lessor.grant(lease, 10, 0.0)
+
     lessor.promote(0.0, 0.0)
     assert all(lessor.renew(lease, 1.0) == 10 for lease in range(1, 4001))
     assert all_due(lessor, 10.5) == []
@@ -284,6 +302,7 @@ def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):
     lessor.grant(1, 5, 0.0)
     lessor.grant(2, 50, 0.0)
     lessor.forget(2)
+
     again = restarted(backend, {b"a": 1, b"b": 1, b"lost": 2})
     assert len(again) == 1
     assert again.granted_ttl(1) == 5
@@ -309,6 +328,7 @@ def test_random_operations(seed, backend):
     shift = 0.0
     expiry: dict[int, float] = {}
     doomed: set[int] = set()  # already due, so a pause does not extend them
+
     for _ in range(600):
         now += rng.random()
         lease = rng.randint(1, 12)
@@ -342,6 +362,7 @@ def test_random_operations(seed, backend):
             case _:
                 pass
         check_lessor(lessor)
+
     later = now + 20.0
     seen: set[int] = set()
     for step in range(5):

@@ -33,6 +33,7 @@ def naive(kvs: list[KeyValue], request: pb.RangeRequest) -> tuple[list[KeyValue]
     count = len(kvs)
     if request.count_only:
         return [], False, count
+
     bounds = (
         (request.min_mod_revision, request.max_mod_revision, "mod_revision"),
         (request.min_create_revision, request.max_create_revision, "create_revision"),
@@ -42,6 +43,7 @@ def naive(kvs: list[KeyValue], request: pb.RangeRequest) -> tuple[list[KeyValue]
         kvs = kvs[: request.limit + 1]
     for low, high, field in bounds:
         kvs = [kv for kv in kvs if (not low or getattr(kv, field) >= low) and (not high or getattr(kv, field) <= high)]
+
     field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
     kvs = sorted(kvs, key=lambda kv: getattr(kv, field), reverse=request.sort_order == Range.DESCEND)
     more = 0 < request.limit < len(kvs)
@@ -54,11 +56,13 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
     rng = random.Random(seed)
     machine = Machine()
     keys = [b"%c%d" % (97 + number % 5, number) for number in range(25)]
+
     for _ in range(80):
         if rng.random() < 0.25:
             machine.delete(rng.choice(keys))
         else:
             machine.put(rng.choice(keys), bytes([rng.randint(97, 102)]))
+
     for _ in range(60):
         revision = rng.choice([0, rng.randint(1, machine.sm.revision)])
         start = rng.choice(keys)
@@ -71,14 +75,17 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
             sort_target=rng.choice([0, 0, 1, 2, 3, 4]),  # type: ignore[arg-type]  # the wire has ints
             count_only=rng.random() < 0.1,
         )
+
         if rng.random() < 0.3:
             request.min_mod_revision = rng.randint(0, 40)
             request.max_create_revision = rng.randint(0, 90)
+
         everything = read(machine.sm.store, b"", None, revision or machine.sm.revision)
         kvs = [KeyValue.FromString(one) for one in everything]
         kvs = [kv for kv in kvs if start <= kv.key and (end == b"\0" or kv.key < end)]
         request.revision = revision
         response = machine.range(**{field.name: value for field, value in request.ListFields()})
+
         expected, more, count = naive(kvs, request)
         field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
         assert [getattr(kv, field) for kv in response.kvs] == [getattr(kv, field) for kv in expected]
@@ -93,6 +100,7 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
 
 @pytest.fixture
 def big():
+    """A store with the keys 0000 to 3499, at revision 3501."""
     machine = Machine()
     for number in range(3500):
         machine.sm.store.put(b"%04d" % number, b"v", 0)
@@ -104,25 +112,31 @@ def big():
 def test_writes_between_the_slices_are_not_visible(big, order):
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", sort_order=order)
     before = pb.RangeResponse.FromString(big.sm.range(request))
+
     work = big.sm.range_steps(request)
     for number in (3400, 10, 2000):
         next(work)
         big.put(b"%04d" % number, b"changed")
         big.delete(b"%04d" % (number + 1))
         big.put(b"%04d+" % number, b"new")
+
     assert pb.RangeResponse.FromString(b"".join(finish(work))) == before
 
 
 def test_a_compaction_between_the_slices_removes_nothing(big):
     request = pb.RangeRequest(key=b"\0", range_end=b"\0")
     before = pb.RangeResponse.FromString(big.sm.range(request))
+
     work = big.sm.range_steps(request)
     next(work)
+
+    # While the read is paused, keys that it has not reached are deleted and compacted.
     big.delete(b"3000", b"\0")
     big.compact(big.sm.revision)
     scrub = big.sm.compaction_steps()
     for _ in range(10):
         next(scrub)
+
     assert pb.RangeResponse.FromString(b"".join(finish(work))) == before
     for _ in scrub:
         pass
@@ -130,8 +144,10 @@ def test_a_compaction_between_the_slices_removes_nothing(big):
 
 
 def test_a_paged_read_is_linear_while_others_write(big):
+    # Four readers, with different ends and revisions, read pages of 100 keys.
     requests = [Range(key=b"0", range_end=end, limit=100, revision=at) for end in (b"3", b"9") for at in (2501, 3501)]
     totals = (2500, 3000, 2500, 3500)
+
     work = 0
     for done in range(0, 2500, 100):
         big.delete(b"%04d" % (done + 150))
@@ -143,6 +159,7 @@ def test_a_paged_read_is_linear_while_others_write(big):
             assert page.more == (total > done + 100)
             request.key = page.kvs[-1].key + b"\0"
             work += sum(units)
+
     assert work < 8 * sum(totals)
 
 
@@ -160,6 +177,7 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
         pb.RangeRequest(key=start, range_end=end, limit=1500, sort_order=Range.DESCEND, sort_target=Range.MOD),
         pb.RangeRequest(key=start, range_end=end, revision=now - 1, count_only=True),
     )
+
     before = big.read_txn(request)
     work = big.sm.read_txn_steps(request)
     for number, compacted in ((3400, now), (10, now + 3), (2000, now + 6)):
@@ -170,6 +188,7 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
         scrub = big.sm.compaction_steps()
         for _ in range(10):
             next(scrub, None)
+
     assert finish(work) == before
     for _ in big.sm.compaction_steps():
         pass
@@ -182,10 +201,13 @@ def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
     fast, slow = (
         (part for _, part in ranges.stream_parts(big.sm.store, request, big.sm.header_field)) for _ in range(2)
     )
+
     first = next(fast)
     _ = next(slow)
     big.delete(b"0002", b"\0")
     assert pb.RangeResponse.FromString(b"".join((first, *fast))) == before
+
+    # A stream does not hold back a compaction; it fails instead.
     big.compact(big.sm.revision)
     assert not big.sm.store.is_pinned_below(big.sm.revision)
     with pytest.raises(Refused, match="compacted"):
@@ -195,11 +217,13 @@ def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
 def test_a_cancelled_read_does_not_block_compaction(big):
     work = big.sm.range_steps(pb.RangeRequest(key=b"\0", range_end=b"\0"))
     next(work)
+
     big.delete(b"3000", b"\0")
     big.compact(big.sm.revision)
     work.close()
     for _ in big.sm.compaction_steps():
         pass
+
     assert not big.sm.compaction_pending
 
 
@@ -215,6 +239,7 @@ def test_a_sorted_read_of_the_current_revision_skips_deleted_keys(machine, monke
     monkeypatch.setattr(machine.sm.store.index, "select_with_deleted", walked)
     request = Range(key=b"lock/", range_end=b"lock0", limit=1, sort_target=Range.CREATE, sort_order=Range.ASCEND)
     response = pb.RangeResponse.FromString(machine.sm.range(request))
+
     assert [kv.key for kv in response.kvs] == [b"lock/last"]
     assert response.count == 1
     assert response.more is False

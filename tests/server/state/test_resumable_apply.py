@@ -59,6 +59,7 @@ class CountingBackend(MemoryBackend):
 
 
 def filled(keys: int = KEYS, value: bytes = b"v") -> tuple[Machine, CountingBackend]:
+    """Return a machine at revision 2, whose keys all have lease 1, and its backend."""
     backend = CountingBackend()
     machine = Machine(backend)
     machine.grant(1)
@@ -81,6 +82,8 @@ def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any
     current = hub.open(lambda: None)
     late = hub.open(lambda: None)
     current.create(create(**ALL, prev_kv=True))
+
+    # In each pause of the deletion, read in three ways and request a progress notification.
     seen = []
     for _ in backend.pauses(machine.sm.begin(Envelope(version=1, **body))):
         first = machine.range(b"k0000")
@@ -88,13 +91,18 @@ def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any
         compared = machine.read_txn(pb.TxnRequest(compare=[pb.Compare(key=b"k0000", lease=1, target="LEASE")]))
         seen.append((first.header.revision, first.count, count, compared.succeeded))
         current.progress()
-    assert set(seen) == {(2, 1, KEYS, True), (3, 0, 0, False)}
+
+    assert set(seen) == {(2, 1, KEYS, True), (3, 0, 0, False)}  # all before, or all after
+
+    # A late watcher catches up while a compaction begins.
     late.create(create(**ALL, start_revision=3))
     catching_up = backend.pauses(hub.catch_up())
     next(catching_up)
     machine.compact(machine.put(b"other").header.revision)
     next(machine.sm.compaction_steps())
+
     assert list(catching_up)
+
     for stream in (current, late):
         received = responses(stream)
         assert [event.kv.key for response in received for event in response.events] == [
@@ -119,6 +127,7 @@ def test_a_v2_directory_is_read_and_deleted_in_small_steps() -> None:
     for number in range(KEYS):
         machine.sm.apply(Envelope(v2=V2Command(action="set", key=f"/d/{number % 2}/{number}")))
     assert list(backend.pauses(machine.sm.v2.get_steps("/d", recursive=True)))
+
     deleting = machine.sm.begin(Envelope(v2=V2Command(action="delete", key="/d", recursive=True)))
     assert {next(machine.sm.v2.get_steps("/d")) for _ in backend.pauses(deleting)} == {WAIT}
     assert finish(machine.restarted().sm.v2.get_steps("", recursive=True))[1] == {"": []}
@@ -138,10 +147,13 @@ def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> N
     machine, backend = filled()
     for lease in range(2, KEYS + 1):
         machine.sm.lessor.grant(lease, 60, 0.0)  # `machine.grant` would check all invariants each time
+
     keys = pb.LeaseTimeToLiveRequest(ID=1, keys=True)
     leases = partial(machine.sm.lease_leases, Envelope())
     assert len(list(backend.pauses(machine.sm.lease_time_to_live(keys)))) >= KEYS // STEP
     assert len(list(backend.pauses(leases()))) >= KEYS // STEP
+
+    # Both listings start before the revocation, and finish after it.
     started = machine.sm.lease_time_to_live(keys), leases()
     machine.apply(lease_revoke=pb.LeaseRevokeRequest(ID=1))
     assert len(finish(started[0]).keys) == KEYS

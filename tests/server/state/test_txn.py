@@ -54,12 +54,14 @@ def test_the_first_of_two_errors_is_returned(machine):
 def test_put_and_open_ended_delete_yield_both_in_one_revision(machine):
     stream = machine.sm.watch_hub.open(lambda: None)
     stream.create(pb.WatchCreateRequest(key=b"\0", range_end=b"\0"))
+
     machine.txn([op_put(b"zz"), op_delete(b"k", b"\0")])
-    stream.pop()
+    stream.pop()  # the response to the create request
     response = pb.WatchResponse.FromString(stream.pop() or b"")
+
     assert [(event.type, event.kv.key, event.kv.mod_revision) for event in response.events] == [
-        (0, b"zz", 2),
-        (1, b"zz", 2),
+        (0, b"zz", 2),  # PUT
+        (1, b"zz", 2),  # DELETE
     ]
     assert machine.restarted().keys() == []
 
@@ -68,6 +70,7 @@ def test_a_put_after_a_delete_of_the_key_is_a_creation(machine):
     machine.put(b"zz", b"old")
     machine.txn([op_delete(b"k", b"\0"), op_put(b"zz", b"new")])
     kv = machine.range(b"zz").kvs[0]
+
     assert kv.create_revision == 3
     assert kv.version == 1
     assert kv.value == b"new"
@@ -82,6 +85,7 @@ def test_keeping_the_value_of_a_key_deleted_in_the_same_transaction_is_no_crash(
 
 def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> None:
     def observe(*, as_range: bool) -> list[object]:
+        """Apply the same random transactions, and return everything that can be observed."""
         rng = random.Random(0)
         machine = Machine()
         machine.grant(1)

@@ -36,6 +36,7 @@ def _key(number: int) -> bytes:
 
 
 def _fill(backend: StorageBackend, numbers: range, index: int) -> None:
+    """Put a record for each number, and seal them as the log entry `index`."""
     for number in numbers:
         backend.put(KEY, _key(number), b"v%d" % number)
     backend.seal(index, 1)
@@ -44,12 +45,15 @@ def _fill(backend: StorageBackend, numbers: range, index: int) -> None:
 def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBackend) -> None:
     backend.put(KEY, b"k", b"v")
     backend.seal(1, 1)
+
     job = backend.begin_flush()
     assert job is not None
     assert backend.get(KEY, b"k") == b"v", "changes must be readable while they are flushed"
+
     job.run()
     assert backend.get(KEY, b"k") == b"v", "committed, not reported: the loop still reads the old transaction"
     assert backend.durable_applied == (0, 0), "it changes only after the flush was reported"
+
     backend.finish_flush(job)
     assert backend.get(KEY, b"k") == b"v", "from the renewed transaction"
     assert backend.durable_applied == (1, 1)
@@ -63,6 +67,7 @@ def test_rule_1_a_failed_flush_cannot_be_finished(backend: LmdbBackend) -> None:
     assert job is not None
     with pytest.raises(InvariantBroken, match="before it succeeded"):
         backend.finish_flush(job)
+
     job.run()
     backend.finish_flush(job)
 
@@ -74,21 +79,27 @@ def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
     backend.put(KEY, b"whole", b"1")
     backend.delete(KEY, b"gone")
     backend.seal(1, 1)
+
+    # The next entry is half applied, and not sealed, when the flush runs.
     backend.put(KEY, b"part", b"2")
     backend.put(KEY, b"whole", b"changed by the part")
     backend.put(KEY, b"gone", b"back by the part")
     backend.flush()
+
     assert backend.get(KEY, b"whole") == b"changed by the part"
+
     after = LmdbBackend.open(files.crash(), tmp_path)
     assert after.get(KEY, b"whole") == b"1"
     assert after.get(KEY, b"part") is None
     assert after.get(KEY, b"gone") is None
     assert after.applied == (1, 1)
+
     after.close()
 
 
 def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path, overlay_limit=10_000)
+
     reported = [backend.lagging]
     for number in range(20):
         backend.put(KEY, _key(number), b"x" * 600)
@@ -100,6 +111,7 @@ def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Pat
     job.run()
     backend.finish_flush(job)
     reported.append(backend.lagging)
+
     assert reported == [False, True, True, False]
     backend.close()
 
@@ -111,9 +123,11 @@ def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> N
     backend = LmdbBackend.open(files, tmp_path)
     _fill(backend, range(2), 1)
     backend.flush()
+
     backend.delete(KEY, _key(0))
     backend.seal(1, 1)
     backend.flush()
+
     after = LmdbBackend.open(files.crash(), tmp_path)
     assert after.get(KEY, _key(0)) is None
     after.close()
@@ -125,12 +139,15 @@ def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: i
     _fill(backend, numbers, 1)
     backend.flush()
     expected = {_key(number): b"v%d" % number for number in numbers}
+
+    # Unflushed deletions and writes lie over the flushed records, also at the edges of a chunk.
     for number in (0, 5, CHUNK - 1, CHUNK, 4200):
         backend.delete(KEY, _key(number))
         del expected[_key(number)]
     for name in (_key(6), _key(6) + b"t", _key(4300) + b"t", _key(999999)):
         backend.put(KEY, name, b"written")
         expected[name] = b"written"
+
     low = _key(start)
     high = None if end is None else _key(end)
     wanted = sorted(item for item in expected.items() if item[0] >= low and (high is None or item[0] < high))
@@ -140,11 +157,13 @@ def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: i
 @pytest.mark.parametrize("begin", range(5))
 @pytest.mark.parametrize("go_on", range(5))
 def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBackend, begin: int, go_on: int) -> None:
+    """The scan begins after step `begin` of a flush, and continues after step `go_on`."""
     _fill(backend, range(0, 3 * CHUNK, 2), 1)
     backend.flush()
     for number in range(1, 3 * CHUNK, 2):
         backend.put(KEY, _key(number), b"v")
     backend.delete(KEY, _key(2 * CHUNK))
+
     jobs: list[FlushJob] = []
     steps = [
         lambda: None,
@@ -153,6 +172,7 @@ def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBacke
         lambda: jobs[0].run(),
         lambda: backend.finish_flush(jobs[0]),
     ]
+
     for step in steps[: begin + 1]:
         step()
     scan = backend.scan(KEY)
@@ -162,6 +182,7 @@ def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBacke
     seen.extend(scan)
     for step in steps[max(begin, go_on) + 1 :]:
         step()
+
     assert [int.from_bytes(name, "big") for name, _ in seen] == [n for n in range(3 * CHUNK) if n != 2 * CHUNK]
 
 
@@ -175,6 +196,7 @@ def test_get_many_of_a_missing_key_breaks_an_invariant(backend: LmdbBackend, mis
     backend.seal(2, 1)
     if flushed == "the deletion":
         backend.flush()
+
     with pytest.raises(InvariantBroken):
         backend.get_many(KEY, [_key(1), missing, _key(3)])
 
@@ -189,6 +211,8 @@ def test_the_sealed_position_never_goes_back(backend: LmdbBackend) -> None:
 def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBackend) -> None:
     _fill(backend, range(10), 1)
     backend.flush()
+
+    # The reader is opened while entry 2 is sealed but not flushed. Two flushes follow.
     _fill(backend, range(10, 20), 2)
     reader = backend.database_reader()
     backend.flush()
@@ -206,6 +230,7 @@ def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBac
     worker.start()
     worker.join()
     assert found == [(1, 1), list(range(10)), (b"v5", None)]
+
     with backend.database_reader() as later:
         assert later.applied == (3, 1)
         assert sum(map(len, later.chunks(KEY))) == 30
@@ -216,6 +241,7 @@ def test_an_open_reader_keeps_the_backend_open(tmp_path: Path) -> None:
     reader = backend.database_reader()
     with pytest.raises(InvariantBroken, match="snapshot readers are open"):
         backend.close()
+
     reader.close()
     reader.close()
     backend.close()
@@ -226,18 +252,21 @@ def test_sizes_grow_with_what_is_written_and_free_pages_stay_allocated(backend: 
     for number in range(200):
         backend.put(KEY, _key(number), b"x" * 1000)
     assert backend.size - empty > 200_000, "unflushed changes count too"
+
     backend.seal(1, 1)
     backend.flush()
     full = backend.size
     used = backend.size_in_use
     assert full - empty > 200_000
     assert used > 200_000
+
     for number in range(200):
         backend.delete(KEY, _key(number))
     backend.seal(2, 1)
     backend.flush()
     backend.seal(3, 1)
     backend.flush()
+
     assert backend.size >= full, "LMDB gives nothing back to the file system"
     assert backend.size_in_use < used // 2
 
@@ -248,6 +277,7 @@ def test_the_map_grows_before_a_flush_that_would_not_fit(tmp_path: Path) -> None
         backend.put(KEY, _key(number), b"x" * 4000)
     backend.seal(1, 1)
     backend.flush()
+
     assert backend.durable_applied == (1, 1)
     assert sum(1 for _ in backend.scan(KEY)) == 1000
     backend.close()
@@ -255,16 +285,19 @@ def test_the_map_grows_before_a_flush_that_would_not_fit(tmp_path: Path) -> None
 
 def test_the_map_has_room_for_a_flush_that_changes_every_page(tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path, map_size=49 << 20)
+
     for index in range(20):
         for number in range(index * 1000, (index + 1) * 1000):
             backend.put(KEY, _key(number), b"x" * 1000)
         backend.seal(index + 1, 1)
         backend.flush()
+
     for number in range(0, 20_000, 3):  # one record of each page
         backend.delete(KEY, _key(number))
     backend.seal(21, 1)
     backend.flush()
     assert backend.durable_applied == (21, 1)
+
     backend.close()
 
 
@@ -274,20 +307,25 @@ def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path
     for number in range(1000):
         backend.put(KEY, _key(number), b"x" * 4000)
     backend.seal(1, 1)
+
     job = backend.begin_flush()
     assert job is not None
     with pytest.raises(BackendFull):
         job.run()
+
     backend.put(KEY, _key(0), b"later")
     backend.seal(2, 1)
     assert backend.get(KEY, _key(1)) == b"x" * 4000
+
     reader.close()
     again = backend.begin_flush()
     assert again is job
+
     job.run()
     backend.finish_flush(job)
     assert backend.durable_applied == (1, 1), "no later flush was finished before it"
     assert backend.get(KEY, _key(0)) == b"later"
+
     backend.flush()
     assert backend.durable_applied == (2, 1)
     backend.close()
@@ -302,6 +340,7 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
         backend = LmdbBackend.open(FaultyFiles(files, Fault(DATABASE, 2, number)), directory)
         backend.put(KEY, b"k", b"v")
         backend.seal(1, 1)
+
         job = backend.begin_flush()
         assert job is not None
         with pytest.raises(failure):
@@ -315,8 +354,10 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
             assert again is None
             with pytest.raises(InvariantBroken):
                 job.run()
+
         after = LmdbBackend.open(files.crash(), directory)
-        assert (after.get(KEY, b"k"), after.applied) == ((b"v", (1, 1)) if failure is BackendFull else (None, (0, 0)))
+        expected = (b"v", (1, 1)) if failure is BackendFull else (None, (0, 0))
+        assert (after.get(KEY, b"k"), after.applied) == expected
         after.close()
 
 
@@ -335,10 +376,12 @@ def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, w
     backend = LmdbBackend.open(RealFiles(), tmp_path)
     backend.seal(1, 1)
     backend.flush()
+
     backend.put(META, FORMAT_KEY, version.to_bytes(2, "big"))
     with backend._environment.begin(write=True) as transaction:
         transaction.put(FORMAT_KEY, version.to_bytes(2, "big"), db=backend._databases[META])
     backend.close()
+
     for _ in range(2):  # a rejected environment must be closed
         with pytest.raises(UnsupportedFormat, match=f"format {version} was written by an? {what}"):
             LmdbBackend.open(RealFiles(), tmp_path)
@@ -358,6 +401,7 @@ def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bo
     backend.put(KEY, b"k", b"v")
     backend.seal(1, 1)
     backend.flush()
+
     after = LmdbBackend.open(files.crash(), tmp_path)
     assert (after.applied == (0, 0)) == lost
     after.close()
@@ -368,6 +412,7 @@ def test_a_scan_reads_large_values_in_chunks_of_limited_size(backend: LmdbBacken
         backend.put(KEY, _key(number), bytes(CHUNK_BYTES // 2))
     backend.seal(1, 1)
     backend.flush()
+
     with backend.database_reader() as reader:
         chunks = [[key[-1] for key, _ in chunk] for chunk in reader.chunks(KEY)]
     assert chunks == [[0, 1], [2, 3], [4]]
@@ -385,10 +430,12 @@ def test_a_scan_continues_after_a_key_of_the_maximum_length(backend: LmdbBackend
 def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_path: Path) -> None:
     _fill(backend, range(3), 1)
     backend.flush()
+
     before = set(tmp_path.iterdir())
     with backend.database_reader():
         backend.write_copy()
         assert not backend.adopt_copy()
+
     backend.finish_copy()
     assert set(tmp_path.iterdir()) == before
     assert backend.get(KEY, _key(2)) == b"v2"
@@ -402,13 +449,16 @@ def test_defragmentation_frees_scattered_records_and_keeps_all_buckets(backend: 
     backend.seal(1, 1)
     backend.flush()
     full = backend.size_in_use
+
     for key in keys[1::3] + keys[2::3]:
         backend.delete(KEY, key)
     backend.seal(2, 1)
     backend.flush()
+
     before = [list(backend.scan(bucket)) for bucket in Bucket]
     backend.write_copy()
     assert backend.adopt_copy()
+
     backend.finish_copy()
     assert backend.size < full / 2
     assert [list(backend.scan(bucket)) for bucket in Bucket] == before
@@ -422,6 +472,7 @@ def test_the_event_loop_does_not_free_the_replaced_file(backend: LmdbBackend, tm
     backend.write_copy()
     assert backend.adopt_copy()
     assert is_open()
+
     backend.finish_copy()
     assert not is_open()
 
@@ -436,6 +487,8 @@ def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) 
             backend.write_copy()
         assert set(tmp_path.iterdir()) == before
         assert backend.in_use is False
+
+        # The copy is never adopted, as after a crash. The next start removes it.
         backend.write_copy()
     with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
         assert set(tmp_path.iterdir()) == before
@@ -447,6 +500,7 @@ def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path:
     with closing(LmdbBackend.open(RealFiles(), source)) as other:
         _fill(other, range(1), 7)
         other.flush()
+
     _fill(backend, range(5), 1)
     backend.reopen(RealFiles(), tmp_path, source)
     assert backend.applied == (7, 1)

@@ -27,6 +27,7 @@ def test_all_files_are_private(tmp_path: Path) -> None:
         restore(tmp_path / "saved", ServerConfig(data_dir=str(tmp_path / "new" / "data")))
     finally:
         os.umask(umask)
+
     assert [path for path in tmp_path.rglob("*") if path.stat().st_mode & 0o077] == []
 
 

@@ -38,24 +38,29 @@ def test_all_files_behave_alike_without_a_crash(files: Files, tmp_path: Path) ->
     files.mkdir(tmp_path / "d")
     files.mkdir(tmp_path / "d")
     path = tmp_path / "d" / "f"
+
     file = files.create(path)
     file.preallocate(100)
     file.write([b"one", b"two"])
     assert file.position == 6
+
     file.sync()
     file.write([b"three"])
     assert files.read(path) == b"onetwothree" + bytes(89)
     with pytest.raises(FileExistsError):
         files.create(path)
     file.close()
+
     again = files.open(path, 3)
     again.write([b"TWO"])
     again.close()
+
     files.rename(path, tmp_path / "d" / "g")
     files.sync_directory(tmp_path / "d")
     files.sync_directory(tmp_path)
     assert files.names(tmp_path / "d") == ["g"]
     assert files.read(tmp_path / "d" / "g")[:12] == b"oneTWOthree\0"
+
     files.unlink(tmp_path / "d" / "g")
     assert files.names(tmp_path / "d") == []
     assert files.names(tmp_path / "absent") == []
@@ -88,13 +93,17 @@ def test_a_crash_loses_bytes_names_renames_and_unlinks_that_were_not_synced(tmp_
     files.create(tmp_path / "unlinked").close()
     files.create(tmp_path / "renamed").close()
     files.sync_directory(tmp_path)
+
+    # None of these changes is synced to the file or the directory.
     kept.write([b" and not"])
     files.create(tmp_path / "new").sync()
     files.unlink(tmp_path / "unlinked")
     files.rename(tmp_path / "renamed", tmp_path / "other")
     files.mkdir(tmp_path / "dir")
+
     assert files.read(tmp_path / "kept") == b"synced and not"
     assert files.names(tmp_path) == ["dir", "kept", "new", "other"]
+
     after = files.crash()
     assert after.names(tmp_path) == ["kept", "renamed", "unlinked"]
     assert after.read(tmp_path / "kept") == b"synced"
@@ -120,6 +129,7 @@ def test_with_a_seed_unsynced_writes_reach_the_disk_partly(tmp_path: Path) -> No
             seen.add("prefix within a sector" if len(after.rstrip(b"\0")) % 512 else "prefix")
         else:
             seen.add("later sectors without earlier ones")
+
     assert seen >= {"nothing", "prefix within a sector", "later sectors without earlier ones"}
 
 

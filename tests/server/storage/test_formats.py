@@ -40,6 +40,7 @@ def make(directory: Path) -> None:
     wal.close()
     for leftover in (directory / "wal").glob("*.tmp"):
         leftover.unlink()
+
     (directory / "db").mkdir()
     backend = LmdbBackend.open(LossyFiles(), directory / "db", map_size=1 << 20)
     for bucket in Bucket:
@@ -58,13 +59,18 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     assert recovered.hard_state == HardState(3, 2, 7)
     assert recovered.metadata.cluster_id == METADATA.cluster_id
     assert recovered.metadata.member_id == METADATA.member_id
+
     wal.close()
     backend = LmdbBackend.open(RealFiles(), tmp_path / "db", map_size=1 << 20)
     assert backend.applied == (6, 3)
+
     number = int(fixture.name.removeprefix("format-").partition(".")[0])
     assert backend.format == number
+
+    # Each of these buckets was introduced by a later format.
     missing = {bucket for bucket, since in {Bucket.V2: 2, Bucket.CLUSTER: 3, Bucket.TIMES: 4}.items() if number < since}
     assert not any(list(backend.scan(bucket)) for bucket in missing)
+
     for bucket in set(Bucket) - missing:
         name = bucket.value.encode()
         assert backend.get(bucket, b"key of " + name) == b"value of " + name

@@ -14,6 +14,7 @@ def test_the_memory_backend_is_a_sorted_map(seed):
     rng = random.Random(seed)
     backend = MemoryBackend()
     expected = {}
+
     for _ in range(400):
         key = b"%d" % rng.randint(0, 60)
         match rng.choice(["put", "put", "delete", "scan"]):

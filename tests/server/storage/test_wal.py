@@ -20,6 +20,7 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
     wal.write(Wal.encode(HardState(2, 7, 1), written[:2]))
     wal.write(Wal.encode(HardState(2, 7, 2), written[2:]))
     wal.close()
+
     wal, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == written
     assert recovered.hard_state == HardState(2, 7, 2)
@@ -27,6 +28,7 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
     assert recovered.metadata.cluster_id == METADATA.cluster_id
     assert recovered.metadata.member_id == METADATA.member_id
     assert recovered.torn_bytes == 0
+
     wal.close()
 
 
@@ -35,6 +37,7 @@ def test_segments_are_named_as_etcd_names_them(tmp_path: Path) -> None:
     for index in range(1, 9):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
     wal.close()
+
     names = sorted(path.name for path in tmp_path.glob("*.wal"))
     assert names[0] == "0000000000000000-0000000000000001.wal"
     assert names[1] == "0000000000000001-0000000000000004.wal"
@@ -45,8 +48,10 @@ def test_entries_at_an_index_already_used_replace_what_follows(tmp_path: Path) -
     wal.write(Wal.encode(None, [entry(index) for index in range(1, 6)]))
     wal.write(Wal.encode(None, [entry(3, 2, b"new")]))
     assert wal._last_index == 3
+
     wal.write(Wal.encode(None, [entry(4, 2, b"newer")]))
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == [entry(1), entry(2), entry(3, 2, b"new"), entry(4, 2, b"newer")]
 
@@ -64,6 +69,7 @@ def test_recovery_starts_after_the_newest_mark(tmp_path: Path) -> None:
     wal.save_mark(SnapshotMetadata(2, 1, ConfState((1, 2), (3,))))
     wal.save_mark(SnapshotMetadata(4, 1, ConfState((1,), ())))
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.mark == SnapshotMetadata(4, 1, ConfState((1,), ()))
     assert recovered.entries == [entry(5)]
@@ -75,6 +81,7 @@ def test_a_mark_ahead_of_the_log_replaces_it(tmp_path: Path) -> None:
     wal.write(Wal.encode(HardState(1, 0, 0), [entry(1), entry(2)]))
     wal.write(Wal.encode(HardState(4, 0, 50), [entry(51, 4)], mark=SnapshotMetadata(50, 4, ConfState((1, 2, 3)))))
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == [entry(51, 4)]
     assert recovered.mark.index == 50
@@ -85,6 +92,7 @@ def test_a_mark_of_another_term_drops_entries_that_differ_from_it(tmp_path: Path
     wal.write(Wal.encode(None, [entry(index, 1) for index in range(1, 6)]))
     wal.write(Wal.encode(None, [], mark=SnapshotMetadata(3, 2)))
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == []
 
@@ -93,6 +101,7 @@ def test_marks_and_what_they_cover_never_go_back(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(None, [entry(index) for index in range(1, 6)]))
     wal.save_mark(SnapshotMetadata(4, 1))
+
     with pytest.raises(InvariantBroken, match="the mark regressed"):
         wal.save_mark(SnapshotMetadata(3, 1))
     with pytest.raises(InvariantBroken, match="entries below the mark"):
@@ -103,19 +112,24 @@ def test_purged_segments_are_gone_and_the_rest_is_complete(tmp_path: Path) -> No
     wal = new_log(RealFiles(), tmp_path)
     for index in range(1, 41):
         wal.write(Wal.encode(HardState(1, 1, index - 1), [entry(index, data=b"x" * 500)]))
+
     before = len(wal._segments)
     assert wal.purge(40) == 0, "nothing is purged without a mark"
+
     wal.save_mark(SnapshotMetadata(30, 1, ConfState((1,))))
     removed = wal.purge(20)
     assert 0 < removed < before
+
     wal.close()
     wal, recovered = open_log(RealFiles(), tmp_path)
     assert [old.index for old in recovered.entries] == list(range(31, 41))
     assert wal.purge(1000) > 0
+
     wal.close()
     wal, recovered = open_log(RealFiles(), tmp_path)
     assert [old.index for old in recovered.entries] == list(range(31, 41)), "only entries up to the mark may be purged"
     assert recovered.mark == SnapshotMetadata(30, 1, ConfState((1,)))
+
     wal.close()
 
 
@@ -125,10 +139,12 @@ def test_mark_and_hard_state_survive_the_purge_of_the_segments_that_held_them(tm
     wal.save_mark(SnapshotMetadata(1, 9, ConfState((5, 6))))
     for index in range(2, 20):
         wal.write(Wal.encode(None, [entry(index, 9, b"x" * 1000)]))
+
     assert wal.purge(1) == 0, "the first segment contains entry 2"
     wal.save_mark(SnapshotMetadata(10, 9, ConfState((5, 6))))
     assert wal.purge(10) > 0
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.hard_state == HardState(9, 5, 10)
     assert [old.index for old in recovered.entries] == list(range(11, 20))
@@ -140,8 +156,10 @@ def test_a_mark_on_the_last_entry_of_a_purged_segment_is_kept(tmp_path: Path) ->
         wal.write(Wal.encode(None, [entry(index, 9, b"x" * 1000)]))
     wal.save_mark(SnapshotMetadata(3, 9, ConfState((5, 6))))
     wal.write(Wal.encode(None, [entry(4, 9, b"x" * 1000)]))
+
     assert wal.purge(3) == 1, "the record of the mark was purged too"
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.mark == SnapshotMetadata(3, 9, ConfState((5, 6)))
     assert recovered.entries == [entry(4, 9, b"x" * 1000)]
@@ -166,10 +184,12 @@ def test_purging_never_leaves_a_gap_between_segments(tmp_path: Path) -> None:
     for index in range(1, 21):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
     wal.save_mark(SnapshotMetadata(20, 1))
+
     files.done.clear()
     removed = wal.purge(20)
     assert removed > 2
     assert files.done == ["unlink", "sync"] * removed
+
     wal.close()
 
 
@@ -179,6 +199,7 @@ def test_a_batch_larger_than_a_segment_gets_one_of_its_own(tmp_path: Path) -> No
     for one in big:
         wal.write(Wal.encode(None, [one]))
     wal.close()
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == big
 
@@ -198,10 +219,11 @@ def test_a_changed_term_or_vote_is_always_synced(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("call", [FDATASYNC, WRITE])
 def test_after_a_failed_write_every_call_fails(tmp_path: Path, call: str) -> None:
-    wal = new_log(FaultyFiles(RealFiles(), Fault(call, 3, errno.EIO)), tmp_path)
+    wal = new_log(FaultyFiles(RealFiles(), Fault(call, 3, errno.EIO)), tmp_path)  # the third such call fails
     wal.write(Wal.encode(None, [entry(1)]))
     with pytest.raises(WalFailed, match="Input/output error"):
         wal.write(Wal.encode(None, [entry(2)]))
+
     for again in (
         lambda: wal.write(Wal.encode(None, [entry(2)])),
         lambda: wal.write(Wal.encode(HardState(1, 1, 1), [])),
@@ -211,6 +233,7 @@ def test_after_a_failed_write_every_call_fails(tmp_path: Path, call: str) -> Non
     ):
         with pytest.raises(WalFailed, match="Input/output error"):
             again()
+
     wal.close()
     # The files work again, so the error comes from the log itself. Entry 1 must exist; entry 2 may exist.
     assert open_log(RealFiles(), tmp_path)[1].entries[:1] == [entry(1)]
@@ -229,13 +252,16 @@ def test_low_space_is_reported_before_a_write_fails_and_the_alarm_still_fits(tmp
     # A new log preallocates its first segment, the reserve and the next segment. Later preallocations fail.
     fault = Fault(PREALLOCATE, 4, errno.ENOSPC, persistent=True)
     wal = new_log(FaultyFiles(RealFiles(), fault), tmp_path)
+
     index = 1
     while not wal.low_space:
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
         if wal.needs_preallocation:
             wal.preallocate()
         index += 1
+
     assert index > 3, "there was space at first"
+
     for _ in range(8):  # the alarm and the writes proposed before it
         wal.write(Wal.encode(None, [entry(index, data=b"alarm" * 20)]))
         index += 1
@@ -246,23 +272,27 @@ def test_low_space_is_reported_before_a_write_fails_and_the_alarm_still_fits(tmp
 def test_the_alarm_fits_into_the_reserve_when_the_segment_is_full(tmp_path: Path) -> None:
     wal = new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 3, errno.ENOSPC, persistent=True)), tmp_path)
     assert wal.low_space, "the next segment could not be preallocated"
+
     for index in range(1, 4):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
     wal.write(Wal.encode(None, [entry(4, data=b"alarm" * 150)]))
     assert len(wal._segments) == 2
     with pytest.raises(WalFailed, match="reserve is used up"):
         wal.write(Wal.encode(None, [entry(5, data=b"x" * 2000)]))
+
     wal.close()
     assert open_log(RealFiles(), tmp_path)[1].last_index == 4
 
 
 def test_starting_a_segment_reports_low_space(tmp_path: Path) -> None:
     wal = new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 4, errno.ENOSPC, persistent=True)), tmp_path)
+
     reported = []
     for index in range(1, 8):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
         reported.append(wal.low_space)
     assert reported == [False] * 6 + [True], "the seventh was written to the reserve"
+
     wal.close()
 
 
@@ -275,6 +305,7 @@ def test_low_space_ends_when_there_is_space_again(tmp_path: Path) -> None:
     fault.disable()
     wal.preallocate()
     reported.append((wal.low_space, wal.needs_preallocation))
+
     assert reported == [(True, True), (True, True), (False, False)]
 
 
@@ -287,6 +318,7 @@ def test_preallocated_files_of_an_earlier_process_are_no_segments(tmp_path: Path
     new_log(RealFiles(), tmp_path).close()
     assert (tmp_path / "next.tmp").exists()
     (tmp_path / "next.tmp").write_bytes(b"half a beginning")
+
     wal, _ = open_log(RealFiles(), tmp_path)
     for index in range(1, 9):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
@@ -297,10 +329,13 @@ def test_preallocated_files_of_an_earlier_process_are_no_segments(tmp_path: Path
 @pytest.mark.parametrize(("version", "what"), [(2, "newer version"), (0, "unknown version")])
 def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, what: str) -> None:
     new_log(RealFiles(), tmp_path).close()
+
+    # The fourth byte of a segment is its format.
     path = next(tmp_path.glob("*.wal"))
     data = bytearray(path.read_bytes())
     data[3] = version
     path.write_bytes(data)
+
     with pytest.raises(UnsupportedFormat, match=f"format {version} was written by an? {what}"):
         open_log(RealFiles(), tmp_path)
 

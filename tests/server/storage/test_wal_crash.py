@@ -21,6 +21,7 @@ from tests.support.faulty_files import FDATASYNC, Fault, FaultyFiles, LossyFiles
 
 
 def _write_entries(wal: Wal, count: int, size: int, seed: int) -> list[Entry]:
+    """Write `count` entries of `size` random bytes, each in a write of its own, and return them."""
     rng = random.Random(seed)
     written = []
     for index in range(1, count + 1):
@@ -38,17 +39,22 @@ def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int
     kept: set[int] = set()
     size = 0
     cut = 0
+
+    # Crash with the first `cut` bytes of the last write on disk, for cuts up to its whole size.
     while cut <= size:
         directory.mkdir()
         lossy = LossyFiles()
         fault = Fault(FDATASYNC, 0, errno.EIO)
         wal = new_log(FaultyFiles(lossy, fault), directory)
         acknowledged = _write_entries(wal, 1, earlier, seed=1)
+
+        # The sync of the next write fails.
         fault._number = fault._count + 1
         with pytest.raises(WalFailed):
             wal.write(Wal.encode(HardState(1, 1, 1), [entry(2, 1, b"a" * 900), entry(3, 1, b"b" * 200)]))
         size = lossy.unsynced()
         after = lossy.crash(keep=cut)
+
         wal, recovered = open_log(after, directory)
         assert recovered.entries[:1] == acknowledged
         assert after.unsynced() == 0, "the repair must be synced before the next write"
@@ -57,11 +63,13 @@ def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int
         kept.add(len(recovered.entries))
         _check_accepts_writes(wal, directory, recovered.entries)
         _remove(directory)
-        cut += 1 if cut < 40 or size - cut < 40 else 31
+        cut += 1 if cut < 40 or size - cut < 40 else 31  # every byte near the ends
+
     assert kept == {1, 3}, "the write is kept only if it is complete"
 
 
 def _check_accepts_writes(wal: Wal, directory: Path, before: list[Entry]) -> None:
+    """Check that the repaired log accepts another write and can be opened again."""
     more = entry(before[-1].index + 1, 2, b"more")
     wal.write(Wal.encode(None, [more]))
     wal.close()
@@ -84,15 +92,19 @@ def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: 
     acknowledged = _write_entries(wal, rng.randrange(1, 4), rng.randrange(1, 700), seed)
     path = next(tmp_path.glob("*.wal"))
     before = path.read_bytes()
+
     wal.write(Wal.encode(None, [entry(len(acknowledged) + 1, 1, rng.randbytes(rng.randrange(1, 5000)))]))
     after = path.read_bytes()
     wal.close()
+
+    # Only a random half of the last write's sectors reach the disk.
     mixed = bytearray(before)
     start = len(before.rstrip(b"\0")) // SECTOR * SECTOR
     for at, piece in sectors(start, after[start:]):
         if rng.random() < 0.5:
             mixed[at : at + len(piece)] = piece
     path.write_bytes(mixed)
+
     _, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries[: len(acknowledged)] == acknowledged
     if mixed != after:
@@ -107,6 +119,7 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
     wal.close()
     paths = sorted(tmp_path.glob("*.wal"))
     assert len(paths) == 2
+
     refused = 0
     for path in paths:
         whole = path.read_bytes()
@@ -122,6 +135,7 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
             else:
                 assert found == written, f"bit flipped at {position} of {path.name}"
             path.write_bytes(whole)
+
     assert refused > 2000
 
 
@@ -129,10 +143,12 @@ def test_the_error_names_file_offset_and_remedy(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     _write_entries(wal, 5, 300, seed=3)
     wal.close()
+
     path = next(tmp_path.glob("*.wal"))
     damaged = bytearray(path.read_bytes())
     damaged[700] ^= 255
     path.write_bytes(damaged)
+
     with pytest.raises(WalCorrupted, match="restore from a snapshot or replace this member") as caught:
         open_log(RealFiles(), tmp_path)
     assert caught.value.path == path
@@ -146,10 +162,12 @@ def test_a_sector_lost_before_later_writes_is_damage(tmp_path: Path, sector: int
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     _write_entries(wal, 8, 300, seed=3)
     wal.close()
+
     path = next(tmp_path.glob("*.wal"))
     damaged = bytearray(path.read_bytes())
     damaged[sector * SECTOR : (sector + 1) * SECTOR] = bytes(SECTOR)
     path.write_bytes(damaged)
+
     with pytest.raises(WalCorrupted, match="later ones were written"):
         open_log(RealFiles(), tmp_path)
 
@@ -159,12 +177,14 @@ def test_a_missing_segment_is_refused(tmp_path: Path) -> None:
     _write_entries(wal, 30, 500, seed=1)
     wal.close()
     paths = sorted(tmp_path.glob("*.wal"))
+
     for gone, why in ((paths[1], "before this file is missing"), (paths[0], "entries 1 to")):
         whole = gone.read_bytes()
         gone.unlink()
         with pytest.raises(WalCorrupted, match=why):
             open_log(RealFiles(), tmp_path)
         gone.write_bytes(whole)
+
     assert open_log(RealFiles(), tmp_path)[1].last_index == 30
 
 
@@ -174,6 +194,7 @@ def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
         wal = new_log(RealFiles(), tmp_path / name)
         _write_entries(wal, 12, 500, seed=1)
         wal.close()
+
     foreign = sorted((tmp_path / "two").glob("*.wal"))[1]
     foreign.replace(tmp_path / "one" / foreign.name)
     with pytest.raises(WalCorrupted, match="another log"):
@@ -188,6 +209,7 @@ def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) ->
     for index in range(3, 12):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 500)]))
     wal.close()
+
     path.write_bytes(older)
     with pytest.raises(WalCorrupted, match="does not follow"):
         open_log(RealFiles(), tmp_path)
@@ -197,10 +219,12 @@ def test_a_torn_looking_end_before_a_later_segment_is_damage(tmp_path: Path) -> 
     wal = new_log(RealFiles(), tmp_path)
     _write_entries(wal, 9, 1000, seed=1)
     wal.close()
+
     path = min(tmp_path.glob("*.wal"))
     data = path.read_bytes()
     end = len(data.rstrip(b"\0")) // SECTOR * SECTOR
     path.write_bytes(data[: end - SECTOR] + bytes(SECTOR) + data[end:])
+
     with pytest.raises(WalCorrupted, match="a later segment exists"):
         open_log(RealFiles(), tmp_path)
 
@@ -211,6 +235,7 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
     wal.close()
     path = next(tmp_path.glob("*.wal"))
     common = path.read_bytes()
+
     histories = []
     for name in (b"one", b"two"):
         path.write_bytes(common)
@@ -220,6 +245,7 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
         wal.write(Wal.encode(None, [entry(3, data=name)]))
         wal.close()
         histories.append(path.read_bytes())
+
     path.write_bytes(histories[0][:middle] + histories[1][middle:])
     with pytest.raises(WalCorrupted, match="does not follow the previous one"):
         open_log(RealFiles(), tmp_path)
@@ -234,6 +260,7 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
     start = len(path.read_bytes().rstrip(b"\0"))
     wal.write(Wal.encode(None, [entry(3, 1, b"x" * 10 * SECTOR)]))
     wal.close()
+
     # Even the correct salt must have no effect while the header specifies where the value ends.
     forged = b"".join(build_frame([], 6 * SECTOR, 0, 0, 0 if header_lost else wal.metadata.salt)[0])
     data = bytearray(path.read_bytes())
@@ -241,6 +268,7 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
     lost = start if header_lost else 4 * SECTOR
     data[lost : 5 * SECTOR] = bytes(5 * SECTOR - lost)
     path.write_bytes(data)
+
     wal, recovered = open_log(RealFiles(), tmp_path)
     wal.close()
     assert recovered.entries == written
@@ -251,13 +279,16 @@ def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes
     wal = new_log(RealFiles(), tmp_path)
     written = _write_entries(wal, 2, 300, seed=1)
     wal.close()
+
     path = next(tmp_path.glob("*.wal"))
     data = path.read_bytes()
     end = len(data.rstrip(b"\0"))
     path.write_bytes(data[:end] + garbage + data[end + len(garbage) :])
+
     wal, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == written
     assert recovered.torn_bytes == len(garbage)
+
     wal.close()
     assert open_log(RealFiles(), tmp_path)[1].torn_bytes == 0
 
@@ -266,11 +297,14 @@ def test_a_file_cut_short_loses_its_last_write_only(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
     written = _write_entries(wal, 3, 300, seed=1)
     wal.close()
+
     path = next(tmp_path.glob("*.wal"))
     data = path.read_bytes()
     path.write_bytes(data[: len(data.rstrip(b"\0")) - 5])
+
     wal, recovered = open_log(RealFiles(), tmp_path)
     assert recovered.entries == written[:2]
+
     wal.write(Wal.encode(None, written[2:]))
     wal.close()
     assert open_log(RealFiles(), tmp_path)[1].entries == written
@@ -289,11 +323,13 @@ def test_a_skipped_sync_loses_acknowledged_writes(tmp_path: Path, skip: str | No
     files = LossyFiles(skip=[skip] if skip else [])
     wal = new_log(files, tmp_path)
     wal.write(Wal.encode(None, [entry(1)]))
+
     after = files.crash()
     try:
         found = open_log(after, tmp_path)[1].entries
     except WalCorrupted:
         found = []
+
     assert (found == []) == lost
 
 
@@ -385,6 +421,7 @@ class _Run:
                 allowed.append(attempted)
             else:
                 allowed = [attempted]  # it was written to a new segment, which the fault does not affect
+
         keep = rng.randrange(3000) if self.seed is None else 0
         self.files.crash(keep)
         self._recover(LossyFiles(torn_seed=self.seed), allowed)

@@ -34,9 +34,11 @@ class GrpcClient(Client):
         return dict(route.metrics.codes)
 
     def headers(self, *more: tuple[str, str]) -> list[tuple[str, str]]:
+        """Return the request headers for the server's method, followed by `more`."""
         return [*((name, self.path if name == ":path" else value) for name, value in HEADERS), *more]
 
     def call(self, request: Any, *more: tuple[str, str]) -> int:
+        """Send a complete request with these extra headers, and return the ID of its stream."""
         return self.request(message(request), self.headers(*more))
 
     def start_stream(self, *requests: Any, **options: Any) -> int:
@@ -48,6 +50,7 @@ class GrpcClient(Client):
         return stream_id
 
     def responses(self, stream_id: int, kind: Any) -> list[Any]:
+        """Return the messages received on a stream, parsed as `kind`."""
         body = self.body(stream_id)
         found = []
         while body:
@@ -57,11 +60,13 @@ class GrpcClient(Client):
         return found
 
     async def run_loop(self, times: int = 5) -> None:
+        """Let the loop run, and exchange data after each iteration."""
         for _ in range(times):
             await asyncio.sleep(0)
             self.exchange()
 
 
 def message(request: Any) -> bytes:
+    """Return a request with gRPC's prefix: a flag for compression, and the length."""
     raw = request if isinstance(request, bytes) else request.SerializeToString()
     return b"\0" + len(raw).to_bytes(4, "big") + raw

@@ -47,6 +47,7 @@ async def test_a_handler_sees_metadata_and_deadline() -> None:
 
     client = GrpcClient(methods.KV_PUT, handler)
     client.call(PUT, ("token", "abc"), ("token", "ignored"), ("trace-bin", "AAE"), ("grpc-timeout", "500m"))
+
     (ctx,) = seen
     assert ctx.metadata == {"token": "abc", "trace-bin": b"\0\1", "content-type": "application/grpc"}
     assert ctx.peer == "ipv4:127.0.0.1:40000"
@@ -85,9 +86,11 @@ async def test_a_response_in_parts_is_one_message() -> None:
     pending: Pending[Any] = Pending()
 
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: pending)
+
     call = client.call(PUT)
     pending.resolve([raw[:3], b"", raw[3:]])
     client.exchange()
+
     assert client.responses(call, rpc_pb2.PutResponse) == [RESPONSE]
     assert client.status(call) == (0, "")
     assert client.codes == {0: 1}
@@ -102,11 +105,13 @@ async def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
         await pending
 
     client = GrpcClient(method, stream if method is methods.WATCH else lambda ctx, request: pending)
+
     call = client.call(PUT)
     await client.run_loop()
     pending.fail(asyncio.CancelledError())
     await client.run_loop()
     code, _ = client.status(call) or (0, "")
+
     assert code == statuses.INTERNAL
     assert len(client.handler_errors) == 1
 
@@ -123,19 +128,22 @@ async def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
             given_up.append("yes")
 
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: Scheduler(asyncio.get_running_loop()).start(work()))
+
     call = client.call(PUT)
     await client.run_loop()
     if how == "reset":
-        client.h2.reset_stream(call, 8)
+        client.h2.reset_stream(call, frames.CANCEL)
         client.exchange()
     else:
         client.connection.connection_lost(None)
+
     assert given_up == ["yes"]
     assert client.codes == {statuses.CANCELLED: 1}
 
 
 async def test_a_request_that_is_too_large_is_refused_before_it_is_complete() -> None:
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
+
     call = client.open(client.headers())
     client.h2.send_data(call, message(b"x" * 5000)[:100])
     client.exchange()
@@ -185,6 +193,7 @@ async def test_invalid_headers(name: str, value: str, code: int, http_status: st
     headers = [header for header in client.headers() if header[0] != name]
     at = 0 if name.startswith(":") else len(headers)
     headers.insert(at, (name, value))
+
     (response,) = client.events_of(client.request(message(PUT), headers), h2.events.ResponseReceived)
     found = dict(response.headers)
     assert found[":status"] == http_status
@@ -195,6 +204,7 @@ async def test_invalid_headers(name: str, value: str, code: int, http_status: st
 
 
 async def _echo(ctx: Context, stream: CallStream) -> None:
+    """Respond to each watch request with its ID."""
     while (request := await stream.receive()) is not None:
         await stream.send(rpc_pb2.WatchResponse(watch_id=request.create_request.watch_id))
 
@@ -205,12 +215,16 @@ def watch(number: int) -> rpc_pb2.WatchRequest:
 
 async def test_a_stream_has_messages_in_both_directions() -> None:
     client = GrpcClient(methods.WATCH, _echo)
+
     call = client.start_stream(watch(1), watch(2))
     await client.run_loop()
+
+    # The third request arrives in two pieces.
     client.h2.send_data(call, message(watch(3))[:4])
     await client.run_loop()
     client.h2.send_data(call, message(watch(3))[4:], end_stream=True)
     await client.run_loop()
+
     assert [response.watch_id for response in client.responses(call, rpc_pb2.WatchResponse)] == [1, 2, 3]
     assert client.status(call) == (0, "")
     assert not client.connection.streams
@@ -227,6 +241,7 @@ async def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -
     client = GrpcClient(methods.WATCH, _two_responses)
     if waits_for == "room":
         client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 3})
+
     call = client.start_stream()
     await client.run_loop()
     client.table.end_streams(statuses.STOPPED)
@@ -235,6 +250,7 @@ async def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -
         assert client.status(call) is None
         client.h2.increment_flow_control_window(1000, call)
         await client.run_loop()
+
     assert client.responses(call, rpc_pb2.WatchResponse) == [EVENT]
     assert client.status(call) == tuple(statuses.STOPPED)
 
@@ -248,10 +264,12 @@ async def test_a_handler_waits_for_the_flow_control_window() -> None:
             sent.append(number)
 
     client = GrpcClient(methods.WATCH, handler)
-    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 16})
+    client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 16})  # room for two responses
+
     call = client.start_stream()
     await client.run_loop()
     assert sent == [0, 1]
+
     client.h2.increment_flow_control_window(1000, call)
     await client.run_loop(20)
     assert len(client.responses(call, rpc_pb2.WatchResponse)) == 10
@@ -265,12 +283,14 @@ async def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
         await asyncio.Event().wait()
 
     client = GrpcClient(methods.WATCH, handler)
+
     call = client.start_stream()
     body = message(b"x" * 900) * 10
     while client.h2.local_flow_control_window(call) > len(body):
         client.h2.send_data(call, body)
         client.exchange()
     await client.run_loop()
+
     assert client.h2.local_flow_control_window(call) < len(body)
 
 
@@ -287,9 +307,10 @@ async def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
             raise
 
     client = GrpcClient(methods.WATCH, handler)
+
     call = client.start_stream()
     await client.run_loop()
-    client.h2.reset_stream(call, 8)
+    client.h2.reset_stream(call, frames.CANCEL)
     await client.run_loop()
     assert ended == ["cancelled"]
     assert client.codes == {statuses.CANCELLED: 1}
@@ -297,7 +318,7 @@ async def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
 
 async def test_a_stream_ends_at_its_deadline() -> None:
     client = GrpcClient(methods.WATCH, _echo)
-    call = client.start_stream(more=[("grpc-timeout", "1n")])
+    call = client.start_stream(more=[("grpc-timeout", "1n")])  # one nanosecond
     while client.status(call) is None:
         await client.run_loop()
     assert client.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
@@ -310,6 +331,7 @@ async def test_a_stream_whose_deadline_passes_before_it_begins_is_answered() -> 
     assert isinstance(stream, StreamCall)
     stream._cancel()  # as its timer does, which uvloop runs before new tasks
     await client.run_loop()
+
     assert client.status(call) == (statuses.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
@@ -318,6 +340,7 @@ async def test_a_stream_request_that_is_too_large() -> None:
     call = client.start_stream(watch(1), b"x" * 5000)
     await client.run_loop()
     assert len(client.responses(call, rpc_pb2.WatchResponse)) == 1
+
     found = client.status(call)
     assert found is not None
     assert found[0] == statuses.RESOURCE_EXHAUSTED
@@ -338,11 +361,15 @@ async def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(
     large = message(rpc_pb2.PutRequest(key=b"k" * 900))
 
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: Pending())
+
     first, second, executed, small, newest = calls = [client.start_stream() for _ in range(5)]
+
+    # Each call sends all but the last byte of its request, except for `small`. Only `executed` completes it.
     for call in calls:
         client.h2.send_data(call, large[:50] if call == small else large[:-1])
     client.h2.send_data(executed, large[-1:], end_stream=True)
     await client.run_loop()
+
     assert [client.status(call) for call in (first, second, executed, small)] == [None] * 4
     assert client.status(newest) == tuple(statuses.TOO_MANY_REQUESTS)
 
@@ -355,6 +382,7 @@ async def test_large_responses_to_writes_are_dropped_while_their_client_has_too_
     applied: Pending[bytes] = Pending()
 
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: applied)
+
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
     calls = [client.call(PUT) for _ in range(3)]
     applied.resolve(bytes(5000))
@@ -367,11 +395,14 @@ async def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: 
 
     client = GrpcClient(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000))
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+
     first = client.start_stream()
     second = client.start_stream()
     await client.run_loop()
     assert client.status(first) is None
     assert client.status(second) == tuple(_TOO_SLOW)
+
+    # Cancelling the first stream makes room for another.
     client.h2.reset_stream(first)
     third = client.start_stream()
     await client.run_loop()
@@ -379,6 +410,7 @@ async def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: 
 
 
 def live_objects(kind: type[Any]) -> list[int]:
+    """Return the IDs of all objects of this type."""
     # isinstance reads `__class__`, which evaluates the lazy objects that Django's tests leave behind.
     return [id(instance) for instance in gc.get_objects() if issubclass(type(instance), kind)]
 
@@ -386,13 +418,13 @@ def live_objects(kind: type[Any]) -> list[int]:
 @pytest.mark.parametrize("begins", [False, True])
 async def test_a_cancelled_stream_has_no_reference_cycles(begins: bool) -> None:
     """Otherwise the timer of a stream that was cancelled before it began would keep it in memory until its deadline."""
-
     client = GrpcClient(methods.WATCH, _echo)
     gc.collect()
     gc.disable()
     try:
         call = client.start_stream(more=[("grpc-timeout", "99999999H")])
         assert len(live_objects(StreamCall)) == 1
+
         if begins:
             await client.run_loop()
         client.h2.reset_stream(call)
@@ -410,6 +442,7 @@ def _renewal(lease: int) -> rpc_pb2.LeaseKeepAliveRequest:
 
 
 def _renewed(requests: list[Any]) -> list[bytes]:
+    """Return a response to each renewal."""
     return [rpc_pb2.LeaseKeepAliveResponse(ID=request.ID).SerializeToString() for request in requests]
 
 
@@ -429,17 +462,20 @@ async def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
 @pytest.mark.parametrize("same_call", [True, False])
 async def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+
     call = client.start_stream(_renewal(1))
     other = client.start_stream()
     client.h2.end_stream(call)
     client.h2.reset_stream(call if same_call else other, frames.CANCEL)
     last = client.call(_renewal(2))
+
     assert client.codes == {statuses.CANCELLED: 1, statuses.OK: 1 if same_call else 2}
     assert _renewed_ids(client, last) == [2]
 
 
 async def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() -> None:
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
+
     call = client.start_stream()
     client.h2.send_data(call, message(_renewal(1)), end_stream=True)
     client.h2.reset_stream(call, frames.CANCEL)
@@ -462,10 +498,13 @@ async def test_requests_are_answered_in_order_however_they_are_split_and_delayed
         return later
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+
     call = client.start_stream()
     leases = list(range(1, 100))
     data = b"".join(message(_renewal(lease)) for lease in leases)
     size = len(message(_renewal(1)))
+
+    # Send the requests in pieces of random size, and finish delayed batches at random times.
     while data or len(_renewed_ids(client, call)) < len(leases):
         at = random.choice((0, 1, size, size, size, size, 3 * size, len(data) % size))
         client.h2.send_data(call, data[:at])
@@ -475,6 +514,7 @@ async def test_requests_are_answered_in_order_however_they_are_split_and_delayed
             delayed.pop()()
         await client.run_loop(random.randrange(3))
         assert not client.handler_errors
+
     assert _renewed_ids(client, call) == leases
 
 
@@ -487,7 +527,10 @@ async def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
         return _renewed(requests[:2]) if first.done else first
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+
     call = client.start_stream(*map(_renewal, (1, 2, 3, 4)))
+
+    # Request 1 is a batch of its own. The handler then responds to two requests at a time.
     first.resolve(_renewed([_renewal(1)]))
     await client.run_loop()
     assert batches == [[1], [2, 3, 4], [4]]
@@ -498,14 +541,18 @@ async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
     first: Pending[list[bytes]] = Pending()
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first)
+
     call = client.start_stream(_renewal(1), _renewal(2))
     stream = client.connection.streams[call]
     assert isinstance(stream, BatchedCall)
+
+    # The call is refused while request 1 is being handled and request 2 waits.
     stream.refuse(statuses.TOO_MANY_REQUESTS)
     first.resolve(_renewed([_renewal(1)]))
     client.h2.send_data(call, message(_renewal(3)))
     client.exchange()
     await client.run_loop()
+
     assert _renewed_ids(client, call) == [1]
     assert client.codes == {statuses.TOO_MANY_REQUESTS.code: 1}
 
@@ -513,6 +560,7 @@ async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
 async def test_requests_wait_while_a_response_is_unsent() -> None:
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+
     call = client.start_stream(*map(_renewal, (1, 2, 3)))
     client.h2.increment_flow_control_window(1000, call)
     await client.run_loop()
@@ -525,6 +573,7 @@ async def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypat
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     call = client.start_stream()
     request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+
     for _ in range(STREAM_WINDOW // len(request) + 1):
         client.h2.send_data(call, request)  # raises an exception if the window is closed
         client.exchange()
@@ -540,6 +589,7 @@ async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
     call = client.start_stream(_renewal(1))
     request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
+
     for _ in range(STREAM_WINDOW // len(request) + 1):
         client.h2.send_data(call, request)  # raises an exception if the window is closed
         client.exchange()
@@ -556,10 +606,11 @@ async def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.Mon
         return Pending()
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
+
     for call in [client.start_stream() for _ in range(20)]:
         client.h2.send_data(call, message(_renewal(1)) * 100)
     client.exchange()
-    assert sizes == [5] * 20
+    assert sizes == [5] * 20  # 100 requests for 20 calls
 
 
 @pytest.mark.parametrize("code", [statuses.CANCELLED, statuses.STOPPED.code, statuses.DEADLINE_EXCEEDED])
@@ -582,13 +633,19 @@ async def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: 
         elif code == statuses.STOPPED.code:
             client.table.end_streams(statuses.STOPPED)
         await client.run_loop()
+
         assert not live_objects(BatchedCall)
     finally:
         gc.enable()
+
     assert cancelled == [True]
     assert client.codes == {code: 1}
     assert client.handler_errors == []
-    assert code == statuses.CANCELLED or (client.status(call) or (0, ""))[0] == code
+
+    if code != statuses.CANCELLED:  # a client that cancels gets no status
+        status = client.status(call)
+        assert status is not None
+        assert status[0] == code
 
 
 async def test_a_batched_call_is_checked_when_it_opens() -> None:

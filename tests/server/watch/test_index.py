@@ -12,6 +12,7 @@ KEYS = [bytes((a,)) + (bytes((b,)) if b else b"") for a in range(97, 103) for b 
 
 
 def wants(key: bytes, start: bytes, end: bytes | None) -> bool:
+    """Return whether the key is in the range. An `end` of b"" means one key, and None means no end."""
     if end == b"":
         return key == start
     return start <= key and (end is None or key < end)
@@ -22,6 +23,7 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
     rng = random.Random(seed)
     index: WatcherIndex[int] = WatcherIndex()
     watchers: dict[int, tuple[bytes, bytes | None]] = {}
+
     for number in range(300):
         if watchers and rng.random() < 0.4:
             gone = rng.choice(sorted(watchers))
@@ -31,6 +33,7 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
             watchers[number] = start, rng.choice([b"", None, other, other])
             index.add(number, *watchers[number])
         check_watcher_index(index)
+
         key = rng.choice(KEYS)
         assert sorted(one for group in index.matching(key) for one in group) == [
             one for one in sorted(watchers) if wants(key, *watchers[one])

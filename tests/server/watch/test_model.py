@@ -49,6 +49,7 @@ class ClientWatcher:
         if response.canceled:
             self.canceled = True
             return
+
         events = [
             (
                 event.kv.mod_revision,
@@ -61,10 +62,12 @@ class ClientWatcher:
         if not events:
             self.progress = max(self.progress, response.header.revision)
             return
+
         assert events[-1][0] <= response.header.revision
         self.fragments += events
         if response.fragment:
             return
+
         events = self.fragments
         self.fragments = []
         assert events[0][0] > self.last_revision, "a revision in two responses, or out of order"
@@ -73,6 +76,8 @@ class ClientWatcher:
 
 
 class Simulation:
+    """A store with watch streams, and a reference that knows which events each watcher must get."""
+
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.watched = WatchedStore(max_response_bytes=300)
@@ -86,23 +91,26 @@ class Simulation:
         self.catching_up = self.watched.hub.catch_up()
 
     def step(self) -> None:
-        verbs = [
-            self.write,
-            self.read,
-            self.catch_up,
-            self.open,
-            self.create,
-            self.cancel,
-            self.compact,
-            self.continue_compaction,
-        ]
-        verbs += [self.progress, self.close]
-        self.random.choices(verbs, [50, 12, 15, 2, 6, 1, 1, 6, 3, 1], k=1)[0]()
+        weights = {
+            self.write: 50,
+            self.read: 12,
+            self.catch_up: 15,
+            self.open: 2,
+            self.create: 6,
+            self.cancel: 1,
+            self.compact: 1,
+            self.continue_compaction: 6,
+            self.progress: 3,
+            self.close: 1,
+        }
+        [action] = self.random.choices(list(weights), list(weights.values()), k=1)
+        action()
         check_hub(self.watched.hub)
 
     def write(self) -> None:
         store = self.watched.store
         finish(self.publishing)
+
         free = list(KEYS)  # no transaction puts a key twice
         for _ in range(self.random.choice([1, 1, 1, 1, 2, 4])):
             live = self.reference.live()
@@ -115,8 +123,11 @@ class Simulation:
                 value = b"v" * self.random.choice([1, 90])
                 store.put(key, value, 0)
                 self.reference.put(key, value)
+
         store.commit()
         self.reference.commit()
+
+        # Publishing may be left unfinished, so that other actions run in the middle of it.
         self.publishing = self.watched.hub.publish()
         list(islice(self.publishing, self.random.choice([1, 3, 8, None])))
 
@@ -131,6 +142,7 @@ class Simulation:
         stream = self.some_stream()
         if stream is None:
             return
+
         key, end = self.random.choice(RANGES)
         request = WatchCreateRequest(key=key, range_end=end)
         revision = self.reference.revision
@@ -139,6 +151,7 @@ class Simulation:
         request.fragment = self.random.random() < 0.4
         if self.random.random() < 0.2:
             request.filters.append(self.random.choice([WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE]))
+
         self.clients[stream][stream.create(request)] = ClientWatcher(request, revision)
 
     def cancel(self) -> None:
@@ -200,6 +213,7 @@ class Simulation:
         """Drain all streams."""
         finish(self.publishing)
         finish(self.catching_up)
+
         while True:
             self.watched.settle()
             before = sum(len(stream) for stream in self.clients)
@@ -208,11 +222,13 @@ class Simulation:
                     self.receive(stream, WatchResponse.FromString(encoded))
             if not before and not self.watched.hub.lagging:
                 break
+
         for clients in self.clients.values():
             for expected in clients.values():
                 self.check(expected, up_to=0 if expected.canceled else self.reference.revision)
         for expected in self.ended:
             self.check(expected, up_to=0)
+
         for stream in self.clients:
             stream.close()
         assert vars(self.quota) == vars(WatchQuota())
@@ -226,6 +242,7 @@ class Simulation:
             if expected.wants(change)
             and ((change.main, change.key, change.deleted) in received or self.must_be_received(change))
         ]
+
         for change, (main, key, deleted, previous) in zip(wanted, expected.received, strict=False):
             assert main == change.main
             assert key == change.key
@@ -253,6 +270,7 @@ def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
     monkeypatch.setattr("coord.server.watch.catch_up._UNITS_PER_CHANGE", 1 + seed % 4)
     monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 300 if seed % 5 < 2 else 1 << 20)
+
     simulation = Simulation(seed)
     for _ in range(500):
         simulation.step()

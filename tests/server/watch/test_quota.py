@@ -12,6 +12,8 @@ def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypat
     for stream in streams:
         stream.create(create(b"key"))
         responses(stream)
+
+    # Of the twenty streams, only one is read.
     for _ in range(50):
         revision = watched.put(b"key", b"x" * 1000)
         assert [response.events[0].kv.mod_revision for response in responses(healthy)] == [revision]
@@ -24,8 +26,9 @@ def test_watchers_are_refused_until_others_end(monkeypatch):
     quota = WatchQuota()
     first = watched.open(quota)
     second = watched.open(quota)
-    first.create(create(b"x" * 1000))
+    first.create(create(b"x" * 1000))  # uses up the quota
     second.create(create(b"key"))
     first.close()
     second.create(create(b"key"))
+
     assert [response.cancel_reason for response in responses(second)] == [TOO_MANY_WATCHERS, ""]

@@ -21,20 +21,26 @@ def test_a_full_stream_delays_no_other_and_catches_up(watched):
     quick = watched.open()
     slow.create(create(b"k"))
     quick.create(create(b"k"))
+
+    # Only the quick stream is read.
     received = []
     for _ in range(300):
         watched.put(b"k")
         received += [event.kv.mod_revision for response in responses(quick) for event in response.events]
         watched.settle()
+
     assert received == list(range(2, 302))
     assert len(slow) == QUEUE_RESPONSES
     assert watched.hub.statistics()["slow_watchers"] == 1
+
+    # The slow stream then gets every event, and is up to date again.
     late: list[int] = []
     while len(late) < 300:
         batch = [event.kv.mod_revision for response in responses(slow) for event in response.events]
         watched.settle()
         assert batch
         late += batch
+
     assert late == list(range(2, 302))
     watched.put(b"k")
     assert summaries(slow) == ["0@302 PUT k@302"]
@@ -43,6 +49,7 @@ def test_a_full_stream_delays_no_other_and_catches_up(watched):
 def test_watchers_of_a_stuck_reader_keep_no_batches(watched):
     for number in range(50):
         watched.put(b"k%d" % (number % 5), b"v" * 3000)
+
     stream = watched.open()
     for _ in range(QUEUE_RESPONSES + 50):
         stream.create(create(b"", b"\0", start_revision=2))
@@ -50,11 +57,13 @@ def test_watchers_of_a_stuck_reader_keep_no_batches(watched):
     assert stream.full
     assert len(stream.blocked) == QUEUE_RESPONSES + 50
     assert not any(watcher.batch for watcher in stream.watchers.values())
+
     received: dict[int, list[int]] = {}
     while len(stream):
         for response in responses(stream):
             received.setdefault(response.watch_id, []).extend(event.kv.mod_revision for event in response.events)
         watched.settle()
+
     assert all(revisions == list(range(2, 52)) for revisions in received.values())
     assert len(received) == QUEUE_RESPONSES + 50
 
@@ -82,6 +91,7 @@ def test_responses_to_requests_are_queued_even_when_the_stream_is_full(watched):
     for _ in range(QUEUE_RESPONSES + 5):
         watched.put(b"k")
     assert stream.full
+
     stream.create(create(b"l"))
     stream.cancel(1)
     assert summaries(stream)[QUEUE_RESPONSES:] == ["1@134 created", "1@134 canceled"]
@@ -94,13 +104,15 @@ def test_every_fragment_is_below_the_limit_unless_one_event_is_not():
     watched = WatchedStore(max_response_bytes=1000)
     stream = watched.open()
     stream.create(create(b"a", b"z", fragment=True))
+
     for number in range(30):
         watched.store.put(b"k%02d" % number, b"v" * (5000 if number == 7 else number * 20), 0)
     watched.commit()
-    stream.pop()
+    stream.pop()  # the response to the create request
     sizes = []
     while (encoded := stream.pop()) is not None:
         sizes.append(len(encoded))
+
     assert sum(size >= 1000 for size in sizes) == 1
     assert max(sizes) > 5000
 
@@ -112,11 +124,16 @@ def test_manual_progress_needs_a_watcher_and_all_of_them_synced(watched):
     watched.put(b"k")
     stream = watched.open()
     assert not stream.progress()
+
     stream.create(create(b"k"))
     assert stream.progress()
+
+    # A summary is "watch ID@revision". Progress for the whole stream has the ID -1.
     assert summaries(stream) == ["0@2 created", "-1@2"]
+
     stream.create(create(b"k", start_revision=1))
     assert not stream.progress()
+
     watched.settle()
     assert stream.progress()
     assert summaries(stream) == ["1@2 created", "1@2 PUT k@2", "-1@2"]
@@ -126,13 +143,17 @@ def test_progress_is_sent_to_idle_watchers_that_asked_for_it(watched):
     stream = watched.open()
     stream.create(create(b"k", progress_notify=True))
     stream.create(create(b"k"))
+
     responses(stream)
     stream.tick_progress()
     assert summaries(stream) == ["0@1"]
+
+    # A watcher that has had an event skips the next notification.
     watched.put(b"k")
     responses(stream)
     stream.tick_progress()
     assert summaries(stream) == []
+
     watched.put(b"elsewhere")
     stream.tick_progress()
     assert summaries(stream) == ["0@3"]

@@ -17,6 +17,7 @@ CLUSTER = 77
 
 
 def header(revision: int) -> bytes:
+    """Return an encoded response header."""
     text = b"\x08" + varint(CLUSTER) + (b"\x18" + varint(revision) if revision else b"")
     return b"\n" + varint(len(text)) + text
 
@@ -58,6 +59,7 @@ class WatchedStore:
 
 
 def create(key: bytes = b"", range_end: bytes = b"", filters: Iterable[int] = (), **fields: int) -> WatchCreateRequest:
+    """Return a request that creates a watcher."""
     request = WatchCreateRequest(key=key, range_end=range_end, **fields)  # type: ignore[arg-type]  # options by name
     request.filters.extend(filters)  # type: ignore[arg-type]  # options by name
     return request
@@ -77,6 +79,7 @@ def summaries(stream: WatchStream) -> list[str]:
 
 
 def line(response: WatchResponse) -> str:
+    """Describe a response by its watch ID and revision, its flags and its events: `0@3 PUT k@3`."""
     parts = [f"{response.watch_id}@{response.header.revision}"]
     parts += [name for name in ("created", "canceled", "fragment") if getattr(response, name)]
     if response.compact_revision:

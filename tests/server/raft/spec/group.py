@@ -70,7 +70,7 @@ class Member:
     # --- disk
 
     def take_ready(self) -> Ready:
-        """Take a Ready without processing it. Pass it to `finish` later."""
+        """Take a Ready without processing it. Pass it to `finish_ready` later."""
         return self.node.ready()
 
     def persist(self, ready: Ready) -> None:
@@ -155,6 +155,7 @@ class Member:
         """Win an election with the votes of all others. They respond to nothing else."""
         self.node.campaign()
         self.process_ready()
+
         for voter in sorted(self.core.tracker.config.voters - {self.id}):
             if self.role is PRE_CANDIDATE:
                 self.receive(Kind.PRE_VOTE_RESP, voter, self.term + 1)
@@ -162,6 +163,7 @@ class Member:
             if self.role is CANDIDATE:
                 self.receive(Kind.VOTE_RESP, voter)
         self.process_ready()
+
         assert self.role is LEADER
         return self
 
@@ -179,6 +181,7 @@ class Member:
         return self.node.propose(change(one).encode(), CONF_CHANGE)
 
     def tick(self, count: int = 1) -> list[Message]:
+        """Advance the clock by `count` ticks. Return the messages to send."""
         sent = []
         for _ in range(count):
             self.node.tick()
@@ -199,8 +202,8 @@ class Group:
     """Members and the network between them.
 
     Attributes:
-        lost: Called for each message; True drops it.
-        seen: All messages that were sent.
+        should_drop: Called for each message; True drops it.
+        sent: All messages that were sent.
     """
 
     def __init__(self, *members: Member) -> None:
@@ -251,19 +254,23 @@ class Group:
             self.cut(member, other)
 
     def heal(self) -> None:
+        """Deliver all messages again."""
         self._cut = set()
         self.should_drop = lambda _: False
 
     def campaign(self, member: int) -> None:
+        """Start an election on a member, and let the group settle."""
         self[member].node.campaign()
         self.settle()
 
     def propose(self, member: int, data: bytes = b"x") -> bool:
+        """Make a proposal on a member, and let the group settle. Return whether it was accepted."""
         accepted = self[member].node.propose(data)
         self.settle()
         return accepted
 
     def tick(self, member: int, count: int = 1) -> None:
+        """Advance the clock of one member, and let the group settle after each tick."""
         for _ in range(count):
             self[member].node.tick()
             self.settle()
@@ -275,6 +282,7 @@ class Group:
         return [member.term for member in self]
 
     def logs(self) -> list[list[int]]:
+        """Return each member's log, as the terms of its entries."""
         return [member.terms for member in self]
 
 

@@ -45,13 +45,14 @@ def test_a_conflict_is_found_term_by_term(number, leader, follower, hint, probe)
     behind = Member(2, log=follower, term=max(follower))
     ahead.win_election()
     behind.follow(1, ahead.term)
+
     (response,) = behind.receive(Kind.APP, 1, ahead.term, index=len(leader), log_term=leader[-1])
     assert (response.reject, response.hint, response.log_term) == (True, *hint)
-    (next_probe,) = of_kind(
-        Kind.APP,
-        ahead.receive(Kind.APP_RESP, 2, reject=True, index=response.index, hint=response.hint, log_term=hint[1]),
-    )
+
+    rejection = {"reject": True, "index": response.index, "hint": response.hint, "log_term": hint[1]}
+    (next_probe,) = of_kind(Kind.APP, ahead.receive(Kind.APP_RESP, 2, **rejection))
     assert (next_probe.index, next_probe.log_term) == probe
+
     (accepted,) = behind.receive(
         Kind.APP, 1, index=next_probe.index, log_term=next_probe.log_term, entries=next_probe.entries
     )
@@ -61,6 +62,8 @@ def test_a_conflict_is_found_term_by_term(number, leader, follower, hint, probe)
 def test_a_replaced_tail_is_not_read_from_disk():
     """Found by the log's model test: the follower acknowledged an entry that it had just dropped."""
     follower = Member(2, log=[1, 1])
+
+    # The leader of term 2 replaces the log. The next leader then asks about the old entry 2.
     follower.step(Kind.APP, 1, 2, entries=entries(1, 2))
     follower.step(Kind.APP, 3, 3, index=2, log_term=1)
     responses = [m for m in follower.take_ready().messages_after_sync if m.term == 3]
@@ -73,10 +76,13 @@ def test_a_delayed_append_reaches_a_follower_that_compacted():
     follower.storage.compact(3)
     follower.start(applied=0)
     follower.core.log.committed = follower.core.log.applied = 0  # as if the entries had not been committed
+
     (response,) = follower.receive(Kind.APP, 1, 1, index=1, log_term=1, entries=entries(2, 1))
     assert response.reject is True
     assert response.index == 1
     assert response.log_term == 0
+
+    # The leader then probes from the start of its log.
     leader = Member(1, log=[1, 1, 1], term=0 + 1).win_election()
     leader.progress(2).next = 2
     (probe,) = of_kind(Kind.APP, leader.receive(Kind.APP_RESP, 2, reject=True, index=1, hint=0, log_term=0))
@@ -112,6 +118,7 @@ def test_responses_update_the_progress(index, reject, match, next_index, sent, c
     for id in (2, 3):  # noqa: A001 - named like the field of `Settings`
         member.progress(id).next = 3
         member.progress(id).paused = False
+
     out = of_kind(Kind.APP, member.receive(Kind.APP_RESP, 2, reject=reject, index=index, hint=index))
     peer = member.progress(2)
     assert peer.match == match
@@ -125,8 +132,10 @@ def test_an_outdated_response_ends_no_probe():
     member = Member(log=[1, 1], term=1).win_election()
     member.ack(2)
     member.node.report_unreachable(2)
+
     member.ack(2, 2)
     assert member.progress(2).state is ProgressState.PROBE
+
     member.ack(2, 3)
     assert member.progress(2).state is ProgressState.REPLICATE
 
@@ -136,11 +145,14 @@ def test_logs_converge_after_reordered_appends():
     follower = Member(2, (1, 2))
     follower.follow(1, 1)
     leader.ack(2, 0)
+
+    # The follower receives three appends in reverse order.
     sent = [message for _ in range(3) for message in of_kind(Kind.APP, leader.propose())]
     for message in reversed(sent):
         follower.node.step(message)
     for response in follower.process_ready():
         leader.node.step(response)
+
     group = Group(leader, follower)
     group.settle()
     assert follower.log() == leader.log()
@@ -149,6 +161,7 @@ def test_logs_converge_after_reordered_appends():
 
 def test_a_heartbeat_response_triggers_missing_entries():
     member = Member(log=[1, 1], term=1).win_election()
+
     for _ in range(2):
         assert len(of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))) == 1
     member.ack(2)
@@ -157,10 +170,13 @@ def test_a_heartbeat_response_triggers_missing_entries():
 
 def test_a_heartbeat_commits_no_more_than_the_peer_has():
     member = Member(log=[1, 1], term=1).win_election()
+
     member.ack(2)
     member.ack(3, 1)
     assert member.commit == 3
     assert {m.to: m.commit for m in member.tick()} == {2: 3, 3: 1}
+
+    # A follower's commit index never goes back.
     follower = Member(2, log=[1, 1], commit=2)
     follower.receive(Kind.HEARTBEAT, 1, 1, commit=1)
     assert follower.commit == 2
@@ -169,8 +185,10 @@ def test_a_heartbeat_commits_no_more_than_the_peer_has():
 def test_replication_resumes_after_a_peer_was_unreachable():
     group = Group.of(3)
     group.campaign(1)
+
     group[1].node.report_unreachable(2)
     assert group[1].progress(2).state is ProgressState.PROBE
+
     group.sent.clear()
     group.tick(1)
     to_and_from = [m.kind for m in group.sent if 2 in (m.to, m.sender)]
@@ -183,9 +201,11 @@ def test_a_probed_peer_is_sent_the_commit_index_again():
     member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
+
     member.propose()
     member.ack(3)
     assert member.progress(2).sent_commit == 2
+
     member.node.report_unreachable(2)
     assert member.progress(2).sent_commit == 1
     assert [(m.index, m.commit) for m in of_kind(Kind.APP, member.propose()) if m.to == 2] == [(1, 2)]
@@ -195,12 +215,14 @@ def test_lost_responses_delay_a_commit():
     """A follower learns of the commit one heartbeat and one and a half round trips later."""
     group = Group.of(2)
     group.campaign(1)
+
     group.should_drop = lambda m: m.kind is Kind.APP_RESP
     group.propose(1)
     group.heal()
     assert [member.commit for member in group] == [1, 1]
     assert group[2].terms == [1, 1]
     group.sent.clear()
+
     group.tick(1)
     messages = [(m.kind, m.commit) for m in group.sent]
     assert messages[0] == (Kind.HEARTBEAT, 1), "the commit index must not exceed the follower's match index"
@@ -219,8 +241,11 @@ def test_the_leader_counts_its_own_log_late():
     member.win_election().ack(2)
     member.node.propose(b"lost")
     writing = member.take_ready()
+
+    # The leader is deposed while it writes the entry.
     member.step(Kind.HEARTBEAT, 2, 2)
     member.finish_ready(writing)
+
     assert member.role == FOLLOWER
     assert member.commit == 1
     assert member.progress(1).match == 0
@@ -230,10 +255,13 @@ def test_overwritten_entries_are_not_counted():
     member = Member().win_election()
     member.node.propose(b"lost")
     writing = member.take_ready()
+
+    # While the entry is being written, the leader of term 2 overwrites it.
     member.step(Kind.APP, 2, 2, index=0, entries=entries(1, 2, 2))
     member.node.campaign()
     member.finish_ready(writing)
     assert member.core.log.stable_index == 0
+
     member.process_ready()
     member.receive(Kind.VOTE_RESP, 3)
     assert member.role == LEADER
@@ -245,8 +273,10 @@ def test_followers_can_commit_without_the_leaders_disk():
     member = Member().win_election()
     member.node.propose(b"some")
     member.take_ready()
+
     member.step(Kind.APP_RESP, 2, index=2)
     assert member.commit == 1, "one of three has entry 2 durably"
+
     member.step(Kind.APP_RESP, 3, index=2)
     assert member.commit == 2
     assert member.core.log.max_appliable_index() < 2, "the leader must not apply entries that it has not synced"

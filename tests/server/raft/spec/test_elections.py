@@ -78,6 +78,7 @@ def test_a_member_without_a_leader_campaigns(role):
     member = in_role(role, log=[1], randrange=lambda n: n - 1)
     before = member.term
     votes = of_kind(Kind.VOTE, member.tick(2 * ELECTION_TICKS - 1))
+
     assert member.role == CANDIDATE
     assert member.term == before + 1
     assert member.core.vote == 1
@@ -103,6 +104,7 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
     member = Member(voters=range(1, size + 1))
     member.node.campaign()
     member.process_ready()
+
     for voter in range(2, 2 + granted + rejected):
         member.receive(Kind.VOTE_RESP, voter, reject=voter >= 2 + granted)
     assert member.role == role
@@ -135,12 +137,14 @@ def test_a_candidate_follows_the_winner(later):
 def test_election_timeouts_are_random(role):
     member = Member(randrange=random.Random(1).randrange)
     seen = set()
+
     for term in range(1, 500):
         if role is FOLLOWER:
             member.follow(2, term)
         else:
             member.node.campaign()
         seen.add(member.core.election_timeout)
+
     assert seen == set(range(ELECTION_TICKS, 2 * ELECTION_TICKS))
 
 
@@ -149,6 +153,7 @@ def test_simultaneous_campaigns_are_rare(role):
     draw = random.Random(2).randrange
     members = [Member(member, range(1, 6), randrange=draw) for member in range(1, 6)]
     together = 0
+
     for term in range(1, 1001):
         for member in members:
             if role is FOLLOWER:
@@ -156,8 +161,9 @@ def test_simultaneous_campaigns_are_rare(role):
             else:
                 member.node.campaign()
         timeouts = [member.core.election_timeout for member in members]
-        together += timeouts.count(min(timeouts)) > 1
-    assert together <= 300
+        together += timeouts.count(min(timeouts)) > 1  # several members would time out first
+
+    assert together <= 300  # of 1,000 rounds
 
 
 @pytest.mark.parametrize(
@@ -187,6 +193,7 @@ def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
 def test_votes_compare_logs(kind, term, index, voted):
     """The voter's log is [2, 2]. It may have voted for the sender n2 or for n3."""
     member = Member(log=[2, 2], term=3, vote=voted)
+
     (response,) = member.receive(kind, 2, 3, log_term=term, index=index)
     better = term == 3 or (term == 2 and index >= 2)
     assert response.reject is not (better and voted != 3)
@@ -211,8 +218,9 @@ def test_an_election_needs_responses_from_a_majority(size, silent, wins, pre_vot
     for member in range(2, 2 + silent):
         group.isolate(member)
     group.campaign(1)
-    expected = LEADER if wins else PRE_CANDIDATE if pre_vote else CANDIDATE
-    assert group[1].role == expected
+
+    loser_role = PRE_CANDIDATE if pre_vote else CANDIDATE
+    assert group[1].role == (LEADER if wins else loser_role)
     assert group[1].term == (0 if pre_vote and not wins else 1)
 
 
@@ -236,9 +244,12 @@ def test_newer_uncommitted_entries_are_replaced(pre_vote):
         Member(4, ids, term=2, vote=3, pre_vote=pre_vote),
         Member(5, ids, term=2, vote=3, pre_vote=pre_vote),
     )
+
+    # The first campaign only brings n1 to term 2, in which the others have already voted.
     group.campaign(1)
     assert group[1].role == FOLLOWER
     assert group[1].term == 2
+
     group.campaign(1)
     assert group[1].role == LEADER
     assert group[1].term == 3
@@ -252,6 +263,7 @@ def test_votes_do_not_depend_on_the_role(role, kind, good):
     member = in_role(role, log=[1])
     before = (member.role, member.term, member.core.vote, member.node.leader)
     term = member.term + 1
+
     response = member.receive(kind, 3, term, log_term=9 if good else 0, index=9)[0]
     assert response.term == (term if good or kind is Kind.VOTE else before[1])
     assert response.reject == (not good)
@@ -264,6 +276,7 @@ def test_votes_do_not_depend_on_the_role(role, kind, good):
 
 
 def compete_for_leadership(pre_vote):
+    """Let n1 and n3 campaign at once. n1 wins and appends an entry; then n3, which lacks it, campaigns again."""
     group = Group.of(3, pre_vote=pre_vote)
     group.cut(1, 3)
     group[1].node.campaign()
@@ -271,6 +284,7 @@ def compete_for_leadership(pre_vote):
     group.settle()
     assert group[1].role == LEADER
     assert group[3].role == CANDIDATE
+
     group.heal()
     group.campaign(3)
     return group
@@ -291,14 +305,17 @@ def test_a_pre_candidate_with_a_stale_log_does_not_depose_the_leader():
 
 def test_a_candidate_concedes():
     group = Group.of(3)
+
     group.isolate(1)
     group.campaign(1)
     group.campaign(3)
     assert group[1].role == CANDIDATE
     assert group[3].role == LEADER
+
     group.heal()
     group.tick(3)
     group.propose(3)
+
     assert group[1].role == FOLLOWER
     assert group[1].term == 1
     assert group[1].node.leader == 3
@@ -319,6 +336,8 @@ def test_delayed_messages_of_former_leaders_are_ignored():
     group = Group.of(3)
     for leader in (1, 2, 1):
         group.campaign(leader)
+
+    # An append from n2's term arrives after n1 was elected again.
     group[1].receive(Kind.APP, 2, 2, index=2, log_term=2, entries=entries(3, 2))
     group.propose(1)
     assert group.logs() == [[1, 2, 3, 3]] * 3
@@ -328,10 +347,13 @@ def test_a_split_vote_with_pre_vote_is_decided_in_the_next_term():
     group = Group.of(3, pre_vote=True, term=1)
     group.campaign(1)
     group.isolate(1)
+
+    # Without the leader, the other two campaign at the same time.
     group[2].node.campaign()
     group[3].node.campaign()
     group.settle()
     assert [(m.role, m.term) for m in (group[2], group[3])] == [(CANDIDATE, 3)] * 2
+
     group.campaign(2)
     assert [(m.role, m.term) for m in (group[2], group[3])] == [(LEADER, 4), (FOLLOWER, 4)]
 
@@ -340,9 +362,12 @@ def test_a_member_with_a_leader_ignores_pre_votes():
     group = Group.of(3, pre_vote=True, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
+
+    # n2 still believes in n1 and ignores n3. n3 has given up on n1, so it votes for n2.
     group.campaign(3)
     assert group[3].role == PRE_CANDIDATE
     assert group[2].role == FOLLOWER
+
     group.campaign(2)
     assert group[2].role == LEADER
     assert group[3].role == FOLLOWER
@@ -352,6 +377,8 @@ def test_a_late_own_vote_does_not_count():
     member = Member()
     member.node.campaign()
     writing = member.take_ready()
+
+    # Another member wins while the own vote is being written.
     member.step(Kind.HEARTBEAT, 2, 1)
     member.finish_ready(writing)
     member.process_ready()
@@ -367,10 +394,13 @@ def test_the_own_pre_vote_is_not_a_vote():
     member.step(Kind.PRE_VOTE_RESP, 2, 1)
     assert member.role == CANDIDATE
     assert member.term == 1
+
     member.finish_ready(writing)
     assert member.core.tracker.votes == {}
+
     member.step(Kind.VOTE_RESP, 2)
     assert member.role is CANDIDATE, "its own vote is not on its disk"
+
     member.process_ready()
     assert member.role is LEADER
 
@@ -378,19 +408,24 @@ def test_the_own_pre_vote_is_not_a_vote():
 @pytest.mark.parametrize("kind", [Kind.HEARTBEAT, Kind.APP])
 def test_a_candidate_catches_up_with_the_winner(kind):
     group = Group.of(3)
+
+    # n3 misses the election and an entry, and campaigns in the same term.
     group.isolate(3)
     group.campaign(1)
     group.propose(1)
     group.campaign(3)
     group.heal()
+
     assert group[3].role == CANDIDATE
     assert group[3].term == 1
+
     if kind is Kind.HEARTBEAT:
         group.tick(1)
     else:
         group[1].progress(3).paused = False
         group.propose(1)
     group.tick(1)
+
     assert group[3].role == FOLLOWER
     assert group[3].terms == group[1].terms
 
@@ -400,19 +435,25 @@ def test_no_campaign_before_a_change_is_applied():
     member = Member(max_committed_size=1)
     log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 4)).encode())]
     member.receive(Kind.APP, 2, 1, entries=log)
+
+    # The change is committed but not applied: neither a timeout nor a transfer starts an election.
     member.step(Kind.HEARTBEAT, 2, 1, commit=2)
     held = member.take_ready()
     member.node.tick()
     for _ in range(2 * ELECTION_TICKS):
         member.node.tick()
     member.step(Kind.TIMEOUT_NOW, 2)
+
     assert member.role == FOLLOWER
     assert member.term == 1
+
+    # Once it is applied, both do.
     member.finish_ready(held)
     member.process_ready()
     member.step(Kind.TIMEOUT_NOW, 2)
     assert member.role == CANDIDATE
     assert member.term == 2
+
     member.receive(Kind.HEARTBEAT, 2, 3)
     member.tick(ELECTION_TICKS)
     assert member.role == CANDIDATE
@@ -444,9 +485,12 @@ def test_a_learner_does_not_campaign():
     member.tick(3 * ELECTION_TICKS)
     member.receive(Kind.TIMEOUT_NOW, 1, 1)
     assert member.role is FOLLOWER
+
+    # After its promotion, it does.
     member.node.apply_conf_change(change((ChangeKind.ADD_VOTER, 2)))
     member.tick(ELECTION_TICKS)
     assert member.role is CANDIDATE
+
     member.receive(Kind.VOTE_RESP, 1)
     assert member.role is LEADER
 
@@ -462,13 +506,18 @@ def test_a_learner_votes():
 def test_a_learner_votes_before_it_knows_of_its_promotion():
     group = Group(*(Member(n, (1, 2), learners=(3,)) for n in (1, 2, 3)))
     group.campaign(1)
+
+    # n3 is promoted while it is cut off.
     group.isolate(3)
     group[1].change((ChangeKind.ADD_VOTER, 3))
     group.settle()
     assert 3 in group[2].core.tracker.config.voters
+
+    # With n1 gone, n2 needs the vote of n3.
     group.heal()
     group.isolate(1)
     group.campaign(2)
+
     assert group[2].role == LEADER
     assert group[3].terms == group[2].terms
     assert 3 in group[3].core.tracker.config.voters
@@ -490,11 +539,13 @@ def test_state_after_each_change_of_role():
     assert core.vote == 0
     assert core.leader == 0
     assert core.role == PRE_CANDIDATE
+
     roles.become_candidate(core)
     assert core.term == 4
     assert core.vote == 1
     assert core.leader == 0
     assert core.role == CANDIDATE
+
     roles.become_leader(core)
     assert core.term == 4
     assert core.vote == 1

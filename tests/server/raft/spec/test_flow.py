@@ -21,9 +21,11 @@ def replicating_leader(**settings):
 def test_a_probed_peer_gets_one_message_at_a_time(answer):
     member = replicating_leader()
     member.node.report_unreachable(2)
+
     sent = [of_kind(Kind.APP, member.propose()) for _ in range(9)]
     assert [len(messages) for messages in sent] == [1] + [0] * 8
     assert len(sent[0][0].entries) == 1
+
     got = of_kind(Kind.APP, member.receive(answer, 2, index=2))
     assert [len(message.entries) for message in got] == [8 if answer is Kind.APP_RESP else 9]
 
@@ -38,6 +40,7 @@ def test_a_response_frees_the_window():
     member = replicating_leader(max_inflight_messages=4)
     for _ in range(10):
         member.propose()
+
     sent = of_kind(Kind.APP, member.ack(2, 3))
     assert [len(m.entries) for m in sent if m.entries] == [6], "pending entries must be sent in one message"
     assert len(member.progress(2).inflights) == 3
@@ -62,15 +65,21 @@ def test_the_window_limits_both_messages_and_bytes():
     member.process_ready()
     member.step(Kind.VOTE_RESP, 2)
     sent = [len(m.entries) for m in of_kind(Kind.APP, member.propose(b"x" * 1000))]
+
     assert sent == [2], "the empty entry of the term and the first proposal"
+
+    # n2 is still being probed, so nothing more is sent. Entries 12 to 17 are large.
     for number in range(1, 22):
         assert of_kind(Kind.APP, member.propose(b"x" * (5000 if 10 <= number <= 15 else 1000))) == []
+
+    # Acknowledge each window, and record how many entries its messages have.
     batches = []
     last = 2
     while last < 23:
         window = [m.entries for m in of_kind(Kind.APP, member.ack(2, last)) if m.entries]
         batches.append([len(batch) for batch in window])
         last = window[-1][-1].index
+
     assert batches == [[2, 2, 2], [2, 1, 1], [1, 1], [1, 1], [1, 2, 2], [2]]
 
 
@@ -78,10 +87,14 @@ def test_unapplied_proposals_are_limited():
     member = replicating_leader(max_uncommitted_size=1024 * 8)
     assert [member.node.propose(b"12345678") for _ in range(1025)] == [True] * 1024 + [False]
     assert member.node.propose(b""), "an empty entry is never refused"
+
     member.process_ready()
     member.ack(2)
     assert member.core.uncommitted_size == 0
+
+    # A proposal above the limit is accepted if no other is pending.
     assert [member.node.propose(b"x" * 9000) for _ in range(2)] == [True, False]
+
     member.process_ready()
     member.ack(2)
     assert member.core.uncommitted_size == 0
@@ -90,12 +103,15 @@ def test_unapplied_proposals_are_limited():
 def test_the_limit_holds_during_a_partition():
     member = replicating_leader(max_uncommitted_size=16 * 4)
     assert sum(member.node.propose(b"1234") for _ in range(1024)) == 16
+
     member.process_ready()
     assert member.core.uncommitted_size == 64
+
     member.step(Kind.APP_RESP, 2, index=17)
     handed_out = member.take_ready()
     assert len(handed_out.committed) == 16
     assert member.core.uncommitted_size == 64, "committed is not applied"
+
     member.finish_ready(handed_out)
     assert member.core.uncommitted_size == 0
 
@@ -107,22 +123,29 @@ def test_inflights_count_messages_and_bytes():
     assert len(window) == 3
     assert window.size == 30
     assert window.full is False
+
     window.free_to(2)
     assert len(window) == 1
     assert window.size == 10
+
     window.free_to(2)
     assert len(window) == 1
     assert window.size == 10
+
     for index in range(4, 7):
         window.add(index, 10)
     assert window.full, "the limit of four messages is reached"
+
     window.free_to(5)
     window.add(7, 90)
     assert (len(window), window.full) == (2, True), "the limit of 100 bytes is reached"
+
     window.reset()
     assert len(window) == 0
     assert window.size == 0
     assert window.full is False
+
+    # Without a limit on bytes, only messages count.
     unlimited = Inflights(1)
     unlimited.add(1, 1 << 40)
     unlimited.free_to(1)
@@ -133,10 +156,12 @@ def test_a_full_window_and_a_peer_that_needs_compacted_entries():
     member = replicating_leader(max_inflight_messages=2)
     for _ in range(6):
         member.propose()
+
     member.core.log.commit_to(7)
     member.process_ready()
     member.compact(3)
     assert member.progress(2).blocked
+
     (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))
     (snapshot,) = member.receive(Kind.APP_RESP, 2, reject=True, index=probe.index, hint=1, log_term=1)
     assert snapshot.kind == Kind.SNAP
@@ -151,11 +176,14 @@ def test_committed_entries_are_handed_out_in_batches():
     for data in (b"a" * 60, b"b" * 60):
         member.node.propose(data)
     member.finish_ready(member.take_ready())
+
+    # Two entries of 60 bytes exceed the limit of 100, so each gets its own Ready.
     pages = []
     while member.node.has_ready():
         ready = member.take_ready()
         pages.append([entry.index for entry in ready.committed])
         member.finish_ready(ready)
+
     assert pages == [[2], [3]]
 
 
@@ -163,9 +191,11 @@ def test_proposals_of_one_batch_share_a_message():
     group = Group.of(3)
     group.campaign(1)
     group.sent.clear()
+
     for _ in range(5):
         group[1].node.propose(b"a")
     group.settle()
+
     assert [len(m.entries) for m in group.sent if m.kind is Kind.APP and m.to == 3 and m.entries] == [5]
     assert group[1].role is LEADER
     assert [len(member.applied_data()) for member in group] == [5] * 3

@@ -30,15 +30,20 @@ def test_a_rejected_vote_reports_a_committed_change(pre_vote):
     storage.set_hard_state(HardState(1, 1, 1))
     other = Member(2, storage=storage, pre_vote=pre_vote)
     leader = demoted_leader()
+
+    # n2 does not know that the demotion is committed. n1 rejects it because of its shorter log.
     other.node.campaign()
     (request,) = other.process_ready()
     (response,) = leader.receive(request.kind, 2, request.term, index=request.index, log_term=request.log_term)
     assert response.reject is True
     assert response.commit == 2
     assert response.log_term == 1
+
+    # From the rejection, n2 learns that it is the only voter.
     other.receive(response.kind, 1, response.term, reject=True, commit=response.commit, log_term=response.log_term)
     assert other.role == FOLLOWER
     assert other.commit == 2
+
     other.node.campaign()
     other.process_ready()
     assert other.role is LEADER
@@ -57,6 +62,7 @@ def test_a_vote_request_reports_a_committed_promotion(pre_vote, term):
         members.append(Member(member, storage=storage, pre_vote=pre_vote))
     group = Group(*members)
     group.settle()
+
     for member in (2, 3, 3, 2):
         group.campaign(member)
     assert group[2].role is LEADER
@@ -72,6 +78,7 @@ def test_a_commit_index_from_a_pre_vote_is_not_acknowledged_to_an_earlier_leader
 
 def test_a_vote_request_reports_a_commit_index_while_a_snapshot_is_being_installed():
     member = Member(1, (1, 2, 3), (1,))
+
     member.step(Kind.SNAP, 2, 1, snapshot=SnapshotMetadata(9, 1, ConfState((1, 2, 3))))
     member.step(Kind.APP, 2, 1, index=9, log_term=1, entries=entries(10, 1, 1), commit=9)
     member.receive(Kind.VOTE, 3, 2, index=10, log_term=1, commit=10, hint=1)
@@ -105,10 +112,13 @@ def test_the_commit_index_of_a_different_log_is_not_taken_over():
     member = Member(1, (1, 2, 3), (1, 1))
     member.node.campaign()
     member.process_ready()
+
+    # None of these refers to an entry that this member has, except the last.
     member.receive(Kind.VOTE_RESP, 2, reject=True, commit=2, log_term=2)
     member.receive(Kind.VOTE_RESP, 2, reject=True, commit=3, log_term=1)
     member.receive(Kind.VOTE, 2, commit=2, hint=2)
     member.receive(Kind.VOTE, 4, commit=2, hint=1)  # not a member
+
     assert member.commit == 0
 
 
@@ -119,11 +129,15 @@ def test_a_snapshot_waits_for_changes_that_are_being_applied():
     storage.set_hard_state(HardState(1, 0, 2))
     member = Member(1, storage=storage)
     mark = SnapshotMetadata(9, 1, ConfState((1, 2, 3)))
+
+    # A snapshot that arrives while the change is being applied is ignored.
     ready = member.take_ready()
     assert added in ready.committed
+
     member.step(Kind.SNAP, 2, 1, snapshot=mark)
     member.finish_ready(ready)
     assert member.core.tracker.config.to_state() == ConfState((1, 2), (3,))
+
     (response,) = of_kind(Kind.APP_RESP, member.receive(Kind.SNAP, 2, 1, snapshot=mark))
     assert response.index == 9
     assert member.core.tracker.config.to_state() == ConfState((1, 2, 3))

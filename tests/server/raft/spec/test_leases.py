@@ -33,10 +33,14 @@ def test_a_member_with_a_leader_does_not_vote():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
+
+    # n2 has heard from the leader within the election timeout.
     group.tick(2, ELECTION_TICKS - 1)
     group.campaign(3)
     assert group[3].role == CANDIDATE
     assert group[2].term == 1
+
+    # One tick later the timeout has passed. The longer random timeout keeps n2 from campaigning itself.
     group[2].core.election_timeout = 2 * ELECTION_TICKS
     group.tick(2)
     group.campaign(3)
@@ -53,16 +57,21 @@ def test_a_member_with_a_later_term_makes_the_leader_step_down():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
     group.isolate(1)
+
+    # n3 raises its term, while n2 ignores its requests.
     group.campaign(3)
     group.campaign(3)
     assert group[3].term == group[2].term + 2
     assert group[2].term == 1
+
     group.heal()
     group.tick(1)
     assert group[1].role == FOLLOWER
     assert group[1].term == 3
+
     responses = [m for m in group.sent if m.kind is Kind.APP_RESP and (m.sender, m.term) == (3, 3)]
     assert responses, "a heartbeat of an earlier term must get a response"
+
     group.campaign(3)
     assert group[3].role is LEADER
 
@@ -83,6 +92,7 @@ def test_only_pre_vote_keeps_a_follower_from_deposing_the_leader(pre_vote):
     group[3].node.campaign()  # just before the heartbeat
     group.deliver(group[3].process_ready())
     group.tick(1)
+
     if pre_vote:
         assert group.roles() == [LEADER, FOLLOWER, FOLLOWER]
         assert group.terms() == [2] * 3
@@ -94,13 +104,17 @@ def test_only_pre_vote_keeps_a_follower_from_deposing_the_leader(pre_vote):
 def test_a_pre_candidate_of_an_old_term_does_not_block_an_election():
     group = Group.of(3, check_quorum=True, pre_vote=True)
     group.campaign(2)
+
+    # n3 stays behind in term 1, while two transfers bring the others to term 3.
     group.isolate(3)
     group[3].node.forget_leader()
     group.campaign(3)
     for leader in (1, 2):
         group[3 - leader].node.transfer_leadership(leader)
         group.settle()
+
     assert [(m.role, m.term) for m in group] == [(FOLLOWER, 3), (LEADER, 3), (PRE_CANDIDATE, 1)]
+
     group.heal()
     group.isolate(2)
     group.campaign(3)
@@ -115,6 +129,7 @@ def migrating():
     group.isolate(3)
     group.campaign(1)
     group.propose(1)
+
     group[3].storage.set_hard_state(HardState(4, 3, 0))
     group[3].start()
     group.campaign(3)
@@ -125,12 +140,16 @@ def migrating():
 
 def test_pre_vote_is_enabled_and_the_leader_stays():
     group = migrating()
+
     group.campaign(3)
     group.campaign(3)
     assert group[1].role == LEADER
     assert group[3].role == PRE_CANDIDATE
+
+    # n3 responds to the heartbeat with its later term.
     group.tick(1)
     assert group[1].role is not LEADER
+
     group.campaign(1)
     assert group[1].role is LEADER
     assert len(set(group.terms())) == 1
@@ -140,10 +159,12 @@ def test_pre_vote_is_enabled_and_the_leader_stays():
 def test_after_forget_leader_a_member_votes(better):
     member = Member(log=[1, 1], pre_vote=True, check_quorum=True).follow(2, 1)
     assert member.receive(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "a member with a leader ignores pre-votes"
+
     member.node.forget_leader()
     assert member.role == FOLLOWER
     assert member.term == 1
     assert member.node.leader == 0
+
     (response,) = of_kind(Kind.PRE_VOTE_RESP, member.receive(Kind.PRE_VOTE, 3, 2, log_term=1, index=2 if better else 1))
     assert response.reject is not better
 
@@ -153,6 +174,7 @@ def test_forget_leader_is_ignored_by_leaders_and_candidates():
     leader.node.forget_leader()
     assert leader.role == LEADER
     assert leader.node.leader == 1
+
     candidate = Member()
     candidate.node.campaign()
     candidate.node.forget_leader()
@@ -162,11 +184,13 @@ def test_forget_leader_is_ignored_by_leaders_and_candidates():
 def test_an_isolated_leader_steps_down():
     group = Group.of(3, check_quorum=True)
     group.campaign(1)
+
     group.isolate(1)
     group.tick(1, 2 * ELECTION_TICKS)
     assert group[1].role == FOLLOWER
     assert group[1].term == 1
     assert group[1].node.leader == 0
+
     group.tick(2, ELECTION_TICKS)
     group.tick(3, ELECTION_TICKS)
     group.campaign(2)
@@ -193,6 +217,7 @@ def test_responses_of_a_removed_member_are_ignored():
 
 def test_messages_for_others_or_without_a_term_are_ignored():
     member = Member(storage=stored(ConfState((1, 2, 3))))
+
     message = of_kind(Kind.VOTE, Member(2).tick(ELECTION_TICKS))[0]
     message.to = 3
     member.node.step(message)

@@ -40,10 +40,14 @@ def test_one_change_at_a_time():
     assert member.change((ADD, 4))
     assert kinds(member) == [NORMAL, CONF_CHANGE]
     assert member.core.pending_change == 2
+
+    # A second change is replaced by an empty entry while the first is pending.
     assert member.change((ADD, 5))
     assert kinds(member) == [NORMAL, CONF_CHANGE, NORMAL]
     assert member.log()[2].data == b""
     assert member.core.pending_change == 2
+
+    # Once the first is applied, the next is accepted.
     member.process_ready()
     member.ack(2)
     assert member.change((ADD, 5))
@@ -56,6 +60,7 @@ def test_a_new_leader_applies_everything_first():
     assert member.core.pending_change == 2
     assert member.change((ADD, 4))
     assert kinds(member)[3] == NORMAL
+
     member.process_ready()
     member.ack(2)
     assert member.change((ADD, 4))
@@ -93,11 +98,14 @@ def test_a_change_updates_voters_and_learners(voters, learners, one, expected):
 def test_a_new_member_counts_as_active():
     member = Member(voters=(1,), check_quorum=True).win_election()
     member.node.apply_conf_change(change((ADD, 2)))
+
+    # The new member passes the first check of the quorum without having responded.
     for _ in range(2 * ELECTION_TICKS):
         if member.core.election_elapsed == ELECTION_TICKS - 1:
             break
         member.tick()
     member.tick()
+
     assert member.role is LEADER
     member.tick(ELECTION_TICKS)
     assert member.role is FOLLOWER, "the leader must step down if the new member never responds"
@@ -108,15 +116,20 @@ def test_a_smaller_quorum_commits_pending_entries():
     member.ack(2)
     member.propose(b"waits")
     assert member.commit == 1
+
     member.node.apply_conf_change(change((REMOVE, 3)))
     assert member.commit == 1, "two of two are needed"
+
     member.node.apply_conf_change(change((REMOVE, 2)))
     assert member.commit == 2
+
+    # With four voters, two acknowledgements are enough once one voter is removed.
     three = Member(voters=(1, 2, 3, 4)).win_election()
     for peer in (2, 3):
         three.ack(peer)
     three.propose(b"waits")
     three.ack(2)
+
     assert three.commit == 1
     three.node.apply_conf_change(change((REMOVE, 4)))
     assert three.commit == 2
@@ -133,36 +146,45 @@ def test_a_change_is_idempotent():
 def test_a_removed_leader_steps_down_or_stops_counting_itself(steps_down):
     member = Member(step_down_on_removal=steps_down).win_election()
     member.ack(2)
+
     member.change((REMOVE, 1))
     member.node.propose(b"bar")
     member.process_ready()
     member.ack(2, 2)
     assert member.core.tracker.config.to_state() == ConfState((2, 3))
+
     if steps_down:
         assert member.role == FOLLOWER
         assert member.node.leader == 0
         return
+
     assert {m.to for m in of_kind(Kind.HEARTBEAT, member.tick())} == {2, 3}
     assert not member.node.propose(b"dropped")
+
     member.ack(2, 3)
     assert member.applied_data() == [], "a removed leader must not count itself in the quorum"
+
     member.ack(3, 3)
     assert member.applied_data() == [b"bar"]
 
 
 def test_a_new_voter_catches_up_with_a_snapshot():
     group = settled(2, voters=1)
+
+    # n1 adds n2, and compacts the entries that n2 would need.
     group[1].propose()
     group[1].change((ADD, 2))
     group[1].process_ready()
     group[1].storage.create_snapshot(3, ConfState((1, 2)))
     group[1].storage.compact(2)
+
     new = Member(2, voters=())
     group.members[2] = new
     group.tick(1)
     messages = [m.kind for m in group.sent if 2 in (m.to, m.sender)]
     assert Kind.SNAP in messages
     assert any(m.reject for m in group.sent if m.kind is Kind.APP_RESP)
+
     group.tick(1)
     assert new.commit == group[1].commit
     assert new.core.tracker.config.to_state() == ConfState((1, 2))
@@ -180,10 +202,12 @@ def test_a_refused_change_has_no_effect():
     """The state machine may reject a committed change. The next one is accepted as usual."""
     member = Member().win_election()
     member.ack(2)
+
     member.applies_changes = False
     member.change((REMOVE, 3))
     member.process_ready()
     member.ack(2)
+
     assert member.core.tracker.config.to_state() == ConfState((1, 2, 3))
     assert member.change((ADD, 4))
     assert kinds(member) == [NORMAL, CONF_CHANGE, CONF_CHANGE]

@@ -58,6 +58,7 @@ def test_5_2_a_follower_stays_one_while_it_hears_a_leader_or_candidate():
         member.receive(Kind.HEARTBEAT, 2, term)
         member.tick(ELECTION_TICKS - 1)
         member.receive(Kind.VOTE, 3, term + 1, index=9, log_term=9)
+
     assert member.role == FOLLOWER
     assert member.core.vote == 3
 
@@ -66,26 +67,33 @@ def test_5_2_votes_of_a_majority_for_the_same_term_win():
     member = Member(voters=range(1, 6))
     member.tick(2 * ELECTION_TICKS)
     assert member.term == 2
+
     member.receive(Kind.VOTE_RESP, 2, 1)
     member.receive(Kind.VOTE_RESP, 3, 1)
     assert member.role is CANDIDATE, "votes of an earlier term must not count"
+
     member.receive(Kind.VOTE_RESP, 4)
     member.receive(Kind.VOTE_RESP, 4)
     assert member.role is CANDIDATE, "a duplicate vote must not count"
+
     member.receive(Kind.VOTE_RESP, 5)
     assert member.role is LEADER
 
 
 def test_5_1_5_2_a_split_vote_ends_a_term_without_a_leader_and_begins_another():
     group = Group.of(4)
+
+    # n1 and n2 campaign together. n3 hears from n1 first, and n4 from n2.
     for member in (1, 2):
         group[member].node.campaign()
     sent = [m for member in (1, 2) for m in group[member].process_ready()]
     group.deliver([m for m in sent if (m.sender, m.to) in ((1, 3), (2, 4))])
     group.deliver([m for m in sent if (m.sender, m.to) not in ((1, 3), (2, 4))])
     group.settle()
+
     assert (LEADER in group.roles()) is False
     assert group.terms() == [1] * 4
+
     group.tick(2, ELECTION_TICKS)
     assert group[2].role == LEADER
     assert group[2].term == 2
@@ -119,19 +127,25 @@ def test_5_4_2_figure_8():
     ids = range(1, 6)
     logs = {1: [1, 2], 2: [1, 2], 3: [1], 4: [1], 5: [1, 3]}
     group = Group(*(Member(n, ids, log, term=3) for n, log in logs.items()))
+
+    # n1 wins term 4, but the entry of that term reaches no other member.
     group.isolate(5)
     group.should_drop = lambda m: m.kind is Kind.APP and any(entry.term == 4 for entry in m.entries)
     group.campaign(1)
     assert group[1].role == LEADER
     assert group[1].term == 4
     assert group[1].terms == [1, 2, 4]
+
     group[1].receive(Kind.APP_RESP, 2, index=2)
     group[1].receive(Kind.APP_RESP, 3, index=2)
     assert group[1].commit == 0, "(c): [1,2] is on three of five"
+
+    # n5 takes over with its entry of term 3.
     group.heal()
     group.isolate(1)
     group[5].core.term = group[1].term
     group.campaign(5)
+
     assert (group[5].role, group[2].terms[:2]) == (LEADER, [1, 3]), "(d): the uncommitted entry is overwritten"
 
 
@@ -142,6 +156,7 @@ def test_5_5_requests_can_be_repeated():
     """A follower that receives entries again keeps them and responds again."""
     member = Member(log=[1])
     batch = {"index": 1, "log_term": 1, "entries": entries(2, 2, 2)}
+
     first = member.receive(Kind.APP, 2, 2, **batch)
     member.receive(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
     assert member.receive(Kind.APP, 2, 2, **batch) == first

@@ -20,7 +20,10 @@ def test_6_new_members_first_receive_the_log_without_a_vote():
     group[1].change((LEARN, 3))
     group.settle()
     group.tick(1)
+
     assert group[3].terms == group[1].terms
+
+    # The learner has the log, but does not make a quorum with n1.
     group.isolate(2)
     group.propose(1, b"needs n2")
     assert group[1].applied_data() == []

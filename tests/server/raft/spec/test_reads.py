@@ -31,6 +31,7 @@ def test_reads_at_every_member(learner):
     group = Group(*(Member(n, voters, learners=learners) for n in (1, 2, 3)))
     group.campaign(1)
     expected = write_and_read(group)
+
     assert [state.index for _, state in expected] == [11, 21, 31, 41, 51, 61]
     for reader in (1, 2, 3):
         assert group[reader].reads == [state for where, state in expected if where == reader]
@@ -39,10 +40,12 @@ def test_reads_at_every_member(learner):
 def test_a_learner_confirms_nothing():
     member = Member(voters=(1, 2), learners=(3,)).win_election()
     member.ack(2)
+
     member.node.read_index(b"t")
     heartbeats = of_kind(Kind.HEARTBEAT, member.process_ready())
     member.receive(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
     assert member.reads == []
+
     member.receive(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
     assert member.reads == [ReadState(b"t", 1)]
 
@@ -54,17 +57,23 @@ def test_a_new_leader_answers_after_its_first_commit(voters):
     member.finish_ready(member.take_ready())
     if len(voters) > 1:
         member.step(Kind.VOTE_RESP, 2)
+
     assert member.role is LEADER
+
     assert member.node.read_index(b"early")
     writing = member.take_ready()
     assert member.node.local_read_index() == -1
     assert writing.read_states == []
+
     member.finish_ready(writing)
     member.process_ready()
+
+    # The first entry of the term, at index 4, is committed.
     if len(voters) > 1:
         heartbeats = of_kind(Kind.HEARTBEAT, member.ack(2))
         assert {m.to for m in heartbeats} == {2, 3}
         member.receive(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
+
     assert member.reads == [ReadState(b"early", 4)]
     assert member.node.local_read_index() == (4 if len(voters) == 1 else -1)
 
@@ -72,10 +81,12 @@ def test_a_new_leader_answers_after_its_first_commit(voters):
 def test_no_answered_read_is_kept():
     group = Group.of(3)
     group.campaign(1)
+
     for number in range(5):
         group[1].node.read_index(b"%d" % number)
         group.settle()
     reads = group[1].core.reads
+
     assert len(reads.rounds) == 0
     assert reads.queued == []
     assert reads.context == b""
@@ -85,10 +96,12 @@ def test_no_answered_read_is_kept():
 def test_simultaneous_reads_share_a_round():
     member = Member().win_election()
     member.ack(2)
+
     for number in range(5):
         member.node.read_index(b"%d" % number)
     heartbeats = of_kind(Kind.HEARTBEAT, member.process_ready())
     assert len(heartbeats) == 2
+
     member.receive(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
     assert [state.token for state in member.reads] == [b"0", b"1", b"2", b"3", b"4"]
 
@@ -96,11 +109,13 @@ def test_simultaneous_reads_share_a_round():
 def test_a_response_confirms_all_earlier_rounds():
     member = Member().win_election()
     member.ack(2)
+
     contexts = []
     for number in range(3):
         member.node.read_index(b"%d" % number)
         contexts.append(of_kind(Kind.HEARTBEAT, member.process_ready())[0].context)
     member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
+
     assert [state.token for state in member.reads] == [b"0", b"1"]
     assert {m.context for m in of_kind(Kind.HEARTBEAT, member.tick())} == {contexts[2]}, (
         "asked again with each heartbeat"
@@ -111,19 +126,26 @@ def test_a_response_to_an_earlier_round_confirms_no_later_read():
     """While n1 was paused, n2 became leader and committed more. A read that reuses a token must not be served."""
     group = Group.of(3)
     group.campaign(1)
+
+    # The responses that would confirm the first read are delayed.
     group[1].node.read_index(b"same")
     group.should_drop = lambda m: m.kind is Kind.HEARTBEAT_RESP
     group.settle()
     late = [m for m in group.sent if m.kind is Kind.HEARTBEAT_RESP and m.context]
+
     assert len(late) == 2
+
     group.heal()
     group.isolate(1)
     group.campaign(2)
     group.propose(2, b"newer")
     assert group[2].commit > group[1].commit
     asked_at = group[1].commit
+
     group[1].node.read_index(b"same")
     group.settle()
+
+    # The delayed responses arrive.
     for message in late:
         group[1].node.step(message)
     group.settle()
@@ -145,10 +167,12 @@ def test_a_delayed_response_does_not_override_a_later_one():
     member = Member(voters=range(1, 6)).win_election()
     for peer in (2, 3):
         member.ack(peer)
+
     contexts = []
     for token in (b"1", b"2"):
         member.node.read_index(token)
         contexts.append(of_kind(Kind.HEARTBEAT, member.process_ready())[0].context)
+
     member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
     member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[0])
     member.receive(Kind.HEARTBEAT_RESP, 3, context=contexts[1])
@@ -157,12 +181,14 @@ def test_a_delayed_response_does_not_override_a_later_one():
 
 def test_rounds_are_numbered_across_terms():
     group = Group.of(3)
+
     contexts = set()
     for leader in (1, 2, 1):
         group.campaign(leader)
         group[leader].node.read_index(b"same")
         group.settle()
         contexts |= {(m.sender, m.context) for m in group.sent if m.kind is Kind.HEARTBEAT and m.context}
+
     assert len(contexts) == 3
 
 
@@ -179,9 +205,11 @@ def test_a_former_leader_forwards_reads():
 def test_the_response_goes_to_the_reader():
     member = Member().win_election()
     member.ack(2)
+
     member.node.step(Message(Kind.READ_INDEX, 1, 3, context=b"t"))
     context = of_kind(Kind.HEARTBEAT, member.process_ready())[0].context
     (response,) = of_kind(Kind.READ_INDEX_RESP, member.receive(Kind.HEARTBEAT_RESP, 2, context=context))
+
     assert response.to == 3
     assert response.index == 1
     assert response.context == b"t"
@@ -199,6 +227,7 @@ def test_a_pending_read_is_answered_when_no_other_voter_is_left():
     member.ack(2)
     member.node.read_index(b"t")
     member.process_ready()
+
     member.node.apply_conf_change(change((ChangeKind.REMOVE, 2)))
     member.process_ready()
     assert member.reads == [ReadState(b"t", 1)]

@@ -18,6 +18,7 @@ from tests.server.raft.spec.group import FOLLOWER, Member, entries, stored
 )
 def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
     member = Member(log=[1, 1], term=1)
+
     if what == "entries":
         member.step(Kind.APP, 2, 1, index=2, log_term=1, entries=entries(3, 1))
     elif what == "term":
@@ -31,6 +32,7 @@ def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
         assert member.core.leader == 2
     else:
         member.step(Kind.VOTE, 2, 1)
+
     ready = member.take_ready()
     assert ready.must_sync is must_sync
     assert ready.soft_state == (SoftState(2, FOLLOWER) if what in ("entries", "leader") else None)
@@ -46,6 +48,7 @@ def test_a_restart_hands_out_committed_entries(snapshot):
         storage.set_hard_state(HardState(1, 0, 3))
     else:
         storage = stored(ConfState((1, 2, 3)), [1, 1, 1, 1], commit=3)
+
     member = Member(storage=storage)
     ready = member.take_ready()
     assert [entry.index for entry in ready.committed] == ([3] if snapshot else [1, 2, 3])
@@ -53,6 +56,7 @@ def test_a_restart_hands_out_committed_entries(snapshot):
     assert ready.must_sync is False
     assert ready.hard_state is None
     assert ready.snapshot is None
+
     member.finish_ready(ready)
     assert not member.node.has_ready()
 
@@ -72,6 +76,7 @@ def test_entries_are_replaced_while_they_are_written():
     member = Member().follow(2, 2)
     member.step(Kind.APP, 2, 2, entries=entries(1, 2, 2))
     writing = member.take_ready()
+
     member.step(Kind.APP, 3, 3, entries=entries(1, 3, 3))
     member.finish_ready(writing)
     assert member.core.log.stable_index == 0
@@ -85,6 +90,7 @@ def test_one_ready_at_a_time():
     assert not member.node.has_ready()
     with pytest.raises(InvariantBroken):
         member.take_ready()
+
     member.node.advance()
     with pytest.raises(InvariantBroken):
         member.node.advance()
@@ -95,6 +101,7 @@ def test_some_messages_are_sent_after_the_sync():
     member = Member()
     member.node.campaign()
     assert [m.kind for m in member.take_ready().messages_after_sync] == [Kind.VOTE] * 2
+
     follower = Member(2)
     follower.step(Kind.APP, 1, 1, entries=entries(1, 1))
     follower.step(Kind.HEARTBEAT, 1, 1)
@@ -109,6 +116,8 @@ def test_a_slow_disk_does_not_delay_heartbeats():
         member.ack(peer)
     member.node.propose(b"x")
     writing = member.take_ready()
+
+    # While the write is in progress, the clock ticks and another proposal arrives.
     member.node.tick()
     member.node.propose(b"y")
     sent = member.node.take_messages()
@@ -116,8 +125,10 @@ def test_a_slow_disk_does_not_delay_heartbeats():
         "entries are sent, too"
     )
     assert member.node.take_messages() == []
+
     member.step(Kind.VOTE, 2, 9)
     assert member.node.take_messages() == [], "a vote is sent after the sync"
+
     member.finish_ready(writing)
     assert [m.kind for m in member.take_ready().messages_after_sync] == [Kind.VOTE_RESP]
 
@@ -129,6 +140,7 @@ def test_an_idle_member_has_no_ready():
     member.tick()
     for peer in (2, 3):
         member.receive(Kind.HEARTBEAT_RESP, peer)
+
     assert not member.node.has_ready()
 
 
@@ -139,6 +151,7 @@ def test_committed_entries_are_handed_out_after_the_sync():
     ready = member.take_ready()
     assert member.commit == 1
     assert ready.committed == []
+
     member.finish_ready(ready)
     assert [entry.index for entry in member.take_ready().committed] == [1]
 

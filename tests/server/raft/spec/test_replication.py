@@ -43,6 +43,7 @@ def test_a_majority_commits(size, acks, commits):
     for peer in range(2, size + 1):
         member.ack(peer)
     before = member.commit
+
     member.propose(b"some")
     sent = [message for peer in range(2, 2 + acks) for message in member.ack(peer)]
     assert (member.commit == before + 1) is commits
@@ -57,8 +58,10 @@ def test_the_leader_counts_itself_when_its_disk_has_the_entry():
     member.node.propose(b"some")
     writing = member.take_ready()
     assert member.commit == 1
+
     member.step(Kind.APP_RESP, 2, index=2)
     assert member.commit == 1, "one of three has it durably"
+
     member.finish_ready(writing)
     assert member.commit == 2
 
@@ -154,6 +157,7 @@ def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, comm
     (response,) = member.receive(
         Kind.APP, 2, 2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
     )
+
     assert member.core.log.last_index == last
     assert member.commit == committed
     assert response.reject == rejected
@@ -219,6 +223,7 @@ def test_the_quorum_determines_the_commit_index(matches, log, term, commit):
     member.core.term_start = log.index(term) + 1 if term in log else len(log) + 1
     for peer, match in enumerate(matches, 1):
         member.progress(peer).match = match
+
     replication.commit(member.core)
     assert member.commit == commit
 
@@ -236,18 +241,23 @@ def test_a_new_leader_commits_with_an_entry_of_its_own(blocked):
     """Only n1 and n2 have entries 2 and 3 of term 1."""
     group = Group.of(5)
     group.campaign(1)
+
     for member in (3, 4, 5):
         group.cut(1, member)
     group.propose(1)
     group.propose(1)
     assert group[1].commit == 1
+
+    # n2 takes over. If `blocked`, the first entry of its term reaches no other member.
     group.heal()
     group.isolate(1)
     if blocked:
         group.should_drop = lambda m: m.kind is Kind.APP
     group.campaign(2)
+
     assert group[2].role == LEADER
     assert group[2].commit == (1 if blocked else 4)
+
     if blocked:
         group.heal()
         group.tick(2)
@@ -263,6 +273,7 @@ def test_proposals_that_are_dropped(case):
         assert member.role is CANDIDATE
     elif case == "follower":
         member.follow(2, 1)
+
     assert not member.node.propose(b"x")
 
 

@@ -53,6 +53,7 @@ def test_an_unavailable_snapshot_is_requested_again(monkeypatch):
 
     monkeypatch.setattr(member.storage, "snapshot", unavailable)
     assert member.receive(Kind.APP_RESP, 2, reject=True, index=10, hint=0) == []
+
     monkeypatch.undo()
     assert [m.kind for m in member.receive(Kind.HEARTBEAT_RESP, 2)] == [Kind.SNAP]
 
@@ -72,6 +73,7 @@ def test_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     assert peer.pending_snapshot == 0
     assert peer.next == next_index
     assert peer.paused is True
+
     member.node.report_snapshot(2, ok=False)
     assert peer.next == next_index, "a second report must have no effect"
     assert member.propose() == []
@@ -82,6 +84,7 @@ def test_a_response_ends_the_wait():
     member = leader_sending_snapshot()
     sent = of_kind(Kind.APP, member.ack(2, 11))
     peer = member.progress(2)
+
     assert peer.state == ProgressState.REPLICATE
     assert peer.match == 11
     assert peer.next == 13
@@ -97,8 +100,11 @@ def test_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
     member.process_ready()
     member.storage.create_snapshot(15, ConfState((1, 2)))
     member.progress(2).snapshot(15)
+
+    # The peer is being sent the snapshot at 15, and acknowledges older ones.
     member.ack(2, 10)
     assert member.progress(2).state is ProgressState.SNAPSHOT, "the log begins with 12"
+
     member.ack(2, 12)
     assert member.progress(2).state == ProgressState.REPLICATE
     assert member.progress(2).match == 12
@@ -123,15 +129,19 @@ def test_a_snapshot_replaces_the_log():
     assert log.last_term == 11
     assert log.committed == 11
     assert member.core.tracker.config.to_state() == MARK.conf
+
     for _ in range(2 * ELECTION_TICKS):
         member.node.tick()
     assert member.role is FOLLOWER, "a member must not campaign before its snapshot is installed"
+
     member.process_ready()
     assert member.storage.snapshot() == MARK
+
     (response,) = member.receive(Kind.SNAP, 1, snapshot=MARK)
     assert (response.kind, response.index, member.node.has_ready()) == (Kind.APP_RESP, 11, False), (
         "a duplicate is only acknowledged"
     )
+
     member.tick(ELECTION_TICKS)
     assert member.role is not FOLLOWER
 
@@ -159,6 +169,8 @@ def test_an_unneeded_snapshot_is_ignored():
     assert response.index == 2
     assert member.commit == 2
     assert member.terms == [1, 1, 1]
+
+    # The log has the last entry of this snapshot, so it only advances the commit index.
     (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(3, 1, ConfState((1, 2, 3))))
     assert response.index == 3
     assert member.commit == 3
@@ -184,15 +196,19 @@ def test_the_sender_of_a_snapshot_is_the_leader():
 def test_a_slow_follower_catches_up_by_a_snapshot():
     group = Group.of(3)
     group.campaign(1)
+
+    # n3 misses 100 entries, which the leader then compacts.
     group.isolate(3)
     for _ in range(100):
         group[1].node.propose(b"x")
     group.settle()
     group[1].compact(group[1].commit)
+
     group.heal()
     group.propose(1)
     for _ in range(2):
         group.tick(1)
+
     assert group[3].commit == group[1].commit
     assert group[3].storage.snapshot().index == 101
     assert group[1].progress(3).state is ProgressState.REPLICATE
@@ -206,6 +222,7 @@ def test_nothing_is_applied_before_a_snapshot_is_installed():
     assert ready.snapshot == MARK
     assert [entry.index for entry in ready.entries] == [12]
     assert ready.committed == []
+
     member.finish_ready(ready)
     assert [entry.index for entry in member.take_ready().committed] == [12]
 
@@ -228,14 +245,17 @@ def test_two_snapshots_in_short_succession():
     """The second one arrives while the first one is being installed."""
     member = Member(2)
     newer = SnapshotMetadata(20, 11, MARK.conf)
+
     member.step(Kind.SNAP, 1, 11, snapshot=MARK)
     first = member.take_ready()
     member.step(Kind.SNAP, 1, 11, snapshot=newer)
     member.finish_ready(first)
     assert member.core.log.applied == 11
     assert member.core.promotable is False
+
     second = member.take_ready()
     assert second.snapshot == newer
+
     member.finish_ready(second)
     assert member.core.log.applied == 20
     assert member.core.promotable is True

@@ -41,8 +41,12 @@ def test_3_8_term_and_vote_are_durable_before_the_answer():
     assert ready.hard_state == HardState(1, 2, 0)
     assert ready.must_sync is True
     assert [m.kind for m in ready.messages_after_sync] == [Kind.VOTE_RESP]
+
+    # The member restarts without having written that Ready.
     member.start()
     assert member.receive(Kind.VOTE, 3, 1)[0].reject is False, "a vote that was never synced or sent is not binding"
+
+    # The vote for n3 was written, so it survives the next restart.
     member.start()
     assert member.receive(Kind.VOTE, 2, 1)[0].reject
 
@@ -51,10 +55,13 @@ def test_3_8_term_and_vote_are_durable_before_the_answer():
 def test_3_8_the_commit_index_may_be_lost(commit):
     group = group_with_leader()
     group.propose(1, b"x")
+
+    # n2 restarts with this commit index on its disk.
     group[2].storage.set_hard_state(HardState(1, 1, commit))
     group[2].applied = []
     group[2].start()
     group[2].process_ready()
+
     assert len(group[2].applied) == commit
     group.tick(1)
     assert group[2].applied_data() == [b"x"]
@@ -89,9 +96,11 @@ def test_4_2_1_a_learner_does_not_count_until_it_has_caught_up():
     group.campaign(1)
     group[1].change((LEARN, 3))
     group.settle()
+
     group.isolate(3)
     group.propose(1, b"x")
     assert group[1].applied_data() == [b"x"]
+
     status = group[1].node.status()
     assert status.peers[3].match < status.peers[1].match, "the status must show that the learner lags"
 
@@ -101,10 +110,12 @@ def test_4_2_2_a_removed_leader_leaves_when_its_removal_is_committed(option):
     """This requires the option. By default, as in etcd, it leads until another member is elected."""
     group = Group.of(3, step_down_on_removal=option)
     group.campaign(1)
+
     group.isolate(1)
     group[1].change((REMOVE, 1))
     group.settle()
     assert group[1].role is LEADER, "the leader must stay until its removal is committed"
+
     group.heal()
     group.tick(1)
     group.tick(1)
@@ -123,21 +134,26 @@ def test_4_2_3_a_leader_ignores_disruptive_vote_requests():
 def test_6_4_a_read_waits_for_the_commit_index_at_its_start():
     group = group_with_leader()
     group.propose(1, b"a")
+
+    # The read starts at index 2, and another entry is committed before it is confirmed.
     group[1].node.read_index(b"t")
     heartbeats = of_kind(Kind.HEARTBEAT, group[1].process_ready())
     group.propose(1, b"b")
     group.deliver(heartbeats)
     group.settle()
+
     assert group[1].reads == [ReadState(b"t", 2)]
 
 
 def test_6_4_a_majority_confirms_that_no_later_leader_is_there():
     group = group_with_leader()
+
     group.isolate(1)
     group[1].node.read_index(b"t")
     group.settle()
     group.tick(1)
     assert group[1].reads == []
+
     group.heal()
     group.tick(1)
     assert group[1].reads == [ReadState(b"t", 1)]

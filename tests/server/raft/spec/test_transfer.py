@@ -14,6 +14,7 @@ from tests.server.raft.spec.group import ELECTION_TICKS, FOLLOWER, LEADER, Group
 def test_leadership_is_transferred_to_an_up_to_date_member(asked_at, lease):
     group = Group.of(3, check_quorum=lease, pre_vote=lease)
     group.campaign(1)
+
     group[asked_at].node.transfer_leadership(3)
     group.settle()
     assert group[3].role == LEADER
@@ -30,6 +31,7 @@ def test_a_slow_member_catches_up_before_the_transfer(compacted):
     group.propose(1)
     if compacted:
         group[1].compact(group[1].commit)
+
     group.heal()
     group[1].node.transfer_leadership(3)
     group.settle()
@@ -52,11 +54,14 @@ def test_a_transfer_to_a_failed_member_times_out():
     group = Group.of(3)
     group.campaign(1)
     group.isolate(3)
+
     group[1].node.transfer_leadership(3)
     assert not group.propose(1)
+
     group.tick(1, ELECTION_TICKS - 1)
     assert group[1].core.transferee == 3
     assert group.propose(1) is False
+
     group.tick(1)
     assert group[1].role == LEADER
     assert group[1].core.transferee == 0
@@ -67,6 +72,7 @@ def test_another_election_ends_a_transfer():
     group = Group.of(3)
     group.campaign(1)
     group.isolate(3)
+
     group[1].node.transfer_leadership(3)
     group.campaign(2)
     assert group[1].role == FOLLOWER
@@ -89,9 +95,11 @@ def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
     member.tick(ELECTION_TICKS - 1)
     member.node.transfer_leadership(3)
     assert member.core.election_elapsed == ELECTION_TICKS - 1, "a repeated request must not extend the transfer"
+
     member.node.transfer_leadership(2)
     assert member.core.transferee == 2
     assert member.core.election_elapsed == 0
+
     member.node.transfer_leadership(1)
     assert (member.core.transferee, member.node.propose(b"x")) == (0, True), "a transfer to the leader cancels it"
 

@@ -18,9 +18,11 @@ def message(body: bytes) -> bytes:
 
 
 def goaway(client: Client) -> h2.events.ConnectionTerminated:
+    """Return the server's GOAWAY, after checking that it ignores further input and closes the connection."""
     client.read()
     (found,) = [event for event in client.events if isinstance(event, h2.events.ConnectionTerminated)]
     assert not client.connection.streams
+
     client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
     assert not client.network.take()
     assert client.network.ended
@@ -36,6 +38,8 @@ def test_input_may_be_split_anywhere() -> None:
         stream_id = whole.open()
         whole.h2.send_data(stream_id, body, end_stream=True, pad_length=3)
     data = whole.h2.data_to_send()
+
+    # Feed the same bytes to a new connection in pieces of each size.
     responses = []
     for size in range(1, 40):
         client = Client(EchoServer())
@@ -43,6 +47,7 @@ def test_input_may_be_split_anywhere() -> None:
             client.connection.data_received(data[begin : begin + size])
         client.loop.advance()
         responses.append(client.network.take())
+
     assert len(set(responses)) == 1
     assert responses[0].count(b"grpc-status") == 3
 
@@ -63,11 +68,14 @@ def test_a_request_may_end_with_its_headers() -> None:
 def test_a_long_response_waits_for_its_window_and_does_not_block_others() -> None:
     client = Client(EchoServer(responses={b"long": b"x" * 200_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
+
     slow = client.request(b"long")
-    assert len(client.body(slow)) == 65535
+    assert len(client.body(slow)) == 65535  # the initial window of a stream
+
     quick = client.request(b"quick")
     assert client.status(quick) == (0, "")
     assert client.status(slow) is None
+
     client.h2.increment_flow_control_window(1 << 20, slow)
     client.exchange()
     assert client.body(slow) == message(b"x" * 200_000)
@@ -78,10 +86,13 @@ def test_long_responses_take_turns() -> None:
     client = Client(EchoServer(responses={b"long": b"x" * 100_000})).connect()
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 20})
     calls = [client.request(b"long"), client.request(b"long")]
+
+    # Both responses wait for the connection's window, and share what is added to it.
     client.events.clear()
     client.h2.increment_flow_control_window(64_000)
     client.exchange()
     got = [len(client.body(call)) for call in calls]
+
     assert abs(got[0] - got[1]) <= 2 * frames.PAYLOAD_MAX
 
 
@@ -101,6 +112,7 @@ def test_too_many_concurrent_streams_are_refused() -> None:
     second = frame(frames.HEADERS, frames.END_HEADERS, 3, b"\x83")
     client.exchange()
     client.connection.data_received(second)
+
     assert frame(frames.RST_STREAM, 0, 3, frames.NUMBER.pack(frames.REFUSED_STREAM)) in client.network.take()
 
 
@@ -185,6 +197,7 @@ def test_a_malformed_request_is_reset(headers: list[tuple[str, str]]) -> None:
     # Encoded by hand, because `h2` would refuse to send them.
     block = b"".join(hpack.plain(name.encode(), value.encode()) for name, value in headers)
     client.connection.data_received(frame(frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 1, block))
+
     assert client.network.take() == frame(frames.RST_STREAM, 0, 1, frames.NUMBER.pack(frames.PROTOCOL_ERROR))
     assert not server.calls
 
@@ -232,6 +245,7 @@ def test_a_client_may_read_the_error_slowly() -> None:
     client.connect().connection.data_received(frame(frames.PUSH_PROMISE, 0, 0))
     client.loop.advance(10)
     assert not client.network.aborted
+
     client.read()
     client.loop.advance(2)
     assert client.network.aborted
@@ -241,6 +255,7 @@ def test_a_client_may_read_the_error_slowly() -> None:
 
 
 def ping(client: Client, times: int, *, every: float = 1.0) -> None:
+    """Send pings, `every` seconds apart."""
     for _ in range(times):
         client.loop.advance(every)
         client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
@@ -252,6 +267,7 @@ def test_too_many_pings_end_the_connection_as_in_grpc_go() -> None:
     client.exchange()
     ping(client, 4)
     found = goaway(client)
+
     assert found.error_code == frames.ENHANCE_YOUR_CALM
     assert found.additional_data == b"too_many_pings"
 
@@ -284,8 +300,10 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
     acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
     for _ in range(responses):
         client.request(b"x")
+
     ping(client, pings, every=0)
     assert client.network.written.count(acknowledgement) == immediate
+
     client.loop.advance(0.201)
     assert client.network.written.count(acknowledgement) == pings
 
@@ -302,6 +320,7 @@ def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_d
     client = Client(EchoServer()).connect()
     client.request(b"x")
     client.h2.ping(b"12345678")
+
     for seconds, expected in ((0, 0), (0.01, 0), (0.05, 1), (1, 1)):
         client.loop.advance(seconds)
         client.request(b"x")
@@ -311,10 +330,13 @@ def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_d
 def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> None:
     client = Client(EchoServer()).connect()
     acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
+
     for expected in (0, 2, 0):
         client.request(b"x")
         ping(client, 1, every=0)
         assert client.network.written.count(acknowledgement) == expected
+
+    # A malformed ping closes the connection while an acknowledgement is delayed.
     client.connection.data_received(frame(frames.PING, 0, 0, b"short"))
     client.loop.advance(0.201)
     assert acknowledgement not in client.network.written
@@ -326,6 +348,7 @@ def test_a_silent_client_is_pinged_and_then_disconnected() -> None:
     client.exchange()  # the client acknowledges the ping
     client.loop.advance(12)
     assert not client.network.closed
+
     client.loop.advance(5)
     assert client.network.aborted
 
@@ -338,16 +361,22 @@ def test_draining_answers_earlier_requests() -> None:
     client = Client(server).connect()
     call = client.open()
     client.exchange()
+
+    # The first GOAWAY announces the end, without naming a last stream.
     client.connection.drain()
     assert client.network.take().startswith(frame(frames.GOAWAY, 0, 0, b"\x7f\xff\xff\xff" + bytes(4)))
+
     # Sent before the client received the GOAWAY.
     client.connection.data_received(frame(frames.DATA, frames.END_STREAM, call, b"x"))
     assert b"grpc-status" in client.network.take()
     assert not client.network.closed
+
+    # Once the client acknowledges the ping, the second GOAWAY names stream 1 as the last.
     client.connection.data_received(frame(frames.PING, frames.ACK, 0, b"draining"))
     assert client.network.take() == frame(frames.GOAWAY, 0, 0, b"\0\0\0\1" + bytes(4))
     # Closing a socket with unread input discards data that the client has not read, such as the end of a response.
     assert not client.network.closed
+
     client.loop.advance(2)
     assert client.network.aborted
 
@@ -373,9 +402,11 @@ def test_responses_are_written_together() -> None:
     served = Connection(server, loop)  # type: ignore[arg-type]  # as much of a loop as it needs
     network.connection = served
     served.connection_made(network)
+
     client = Client(server)
     client.h2.initiate_connection()
     for _ in range(50):
         client.h2.send_data(client.open(), b"x", end_stream=True)
+
     served.data_received(client.h2.data_to_send())
     assert network.writes == 1

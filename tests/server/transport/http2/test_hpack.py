@@ -40,7 +40,8 @@ def test_equal_blocks_are_decoded_once(result: object) -> None:
     decoder = Decoder(make)
     encoder = hpack.Encoder()
     first = encoder.encode([(b"a", b"b")])
-    again = encoder.encode([(b"a", b"b")])
+    again = encoder.encode([(b"a", b"b")])  # now a reference to the table, and so another block
+
     decoder.decode(first)
     assert decoder.decode(again) is decoder.decode(again) is result
     assert len(decoded) == 2
@@ -50,8 +51,9 @@ def test_equal_blocks_are_decoded_again_after_the_table_has_changed() -> None:
     encoder = hpack.Encoder()
     decoder = Decoder(list)
     decoder.decode(encoder.encode([(b"a", b"b")]))
-    newest = encoder.encode([(b"a", b"b")])
+    newest = encoder.encode([(b"a", b"b")])  # refers to the newest entry of the table
     assert decoder.decode(newest) == [(b"a", b"b")]
+
     decoder.decode(encoder.encode([(b"c", b"d")]))
     assert decoder.decode(newest) == [(b"c", b"d")]
 
@@ -61,7 +63,8 @@ def test_a_smaller_table_evicts_entries() -> None:
     decoder = Decoder(list)
     decoder.decode(encoder.encode([(b"a", b"b")]))
     newest = encoder.encode([(b"a", b"b")])
-    decoder.decode(b"\x20")
+    decoder.decode(b"\x20")  # sets the size of the table to 0
+
     with pytest.raises(BadHeaders, match="refers to a missing table entry"):
         decoder.decode(newest)
 
@@ -86,8 +89,8 @@ def test_invalid_blocks_are_rejected(block: bytes, complaint: str) -> None:
 
 def test_a_short_block_cannot_expand_to_a_long_list() -> None:
     decoder = Decoder(list)
-    decoder.decode(b"\x40\x01a\x7f\xa1\x1e" + b"v" * 4000)
-    assert len(decoder.decode(b"\xbe" * 10)) == 10
+    decoder.decode(b"\x40\x01a\x7f\xa1\x1e" + b"v" * 4000)  # adds a header of 4,000 bytes to the table
+    assert len(decoder.decode(b"\xbe" * 10)) == 10  # each byte refers to it
     with pytest.raises(BadHeaders, match=str(LIST_BYTES)):
         decoder.decode(b"\xbe" * 20)
 

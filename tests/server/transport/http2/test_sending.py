@@ -37,12 +37,16 @@ def test_requests_of_a_client_that_reads_slowly_are_handled() -> None:
     client = slow_client({b"long": b"x" * 500_000})
     call = send_request(client, b"long")
     assert len(client.network.written) < 200_000
+
+    # Pings and further requests are still handled.
     before = len(client.network.written)
     client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
     client.loop.advance(0.201)
     assert client.network.written[before:] == frame(frames.PING, frames.ACK, 0, b"12345678")
+
     other = send_request(client, b"x")
     assert len(client.network.written) < 200_000
+
     client.exchange()
     assert client.status(call) == client.status(other) == (0, "")
 
@@ -52,6 +56,7 @@ def test_reading_stops_if_the_client_never_reads(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(http2, "_UNREAD_BYTES", 150_000)
     client = slow_client({b"long": b"x" * 500_000})
     call = send_request(client, b"long")
+
     for _ in range(10_000):
         if client.network.reading_paused:
             break
@@ -60,6 +65,7 @@ def test_reading_stops_if_the_client_never_reads(monkeypatch: pytest.MonkeyPatch
     else:
         pytest.fail("the server never stopped reading")
     client.exchange()
+
     assert not client.network.reading_paused
     assert client.status(call) == (0, "")
 
@@ -71,12 +77,15 @@ def test_many_requests_are_handled_in_time_slices(monkeypatch: pytest.MonkeyPatc
     client.h2.initiate_connection()
     for _ in range(50):
         client.h2.send_data(client.open(), b"x", end_stream=True)
+
     client.connection.data_received(client.h2.data_to_send())
     assert len(server.calls) < 50
     assert client.network.reading_paused
+
     client.loop.advance()
     assert len(server.calls) == 50
     assert not client.network.reading_paused
+
     client.read()
     assert all(client.status(call) == (0, "") for call in range(1, 100, 2))
 
@@ -86,8 +95,10 @@ def test_a_long_response_is_sent_in_slices() -> None:
     client.h2.increment_flow_control_window(1 << 30)
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30})
     client.exchange()
+
     call = send_request(client, b"long")
     assert 1_000_000 < len(client.network.written) < 1_100_000
+
     client.exchange()
     assert client.status(call) == (0, "")
 
@@ -98,11 +109,16 @@ def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypa
     monkeypatch.setattr("coord.server.transport.http2.reader._DEFERRED_BYTES", 5000)
     client = Client(EchoServer(responses={b"long": b"x" * 200_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
+
     first, second, third = (client.request(b"long") for _ in range(3))
     assert client.connection.writer.backlog < 400_000
     assert not client.events_of(third, h2.events.ResponseReceived)
+
+    # More requests exceed the limit on deferred ones.
     others = [client.request(b"x") for _ in range(10)]
     assert client.events_of(others[-1], h2.events.StreamReset)[0].error_code == frames.REFUSED_STREAM
+
+    # Once the client reads, the deferred requests are served.
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 20})
     client.exchange()
     assert {client.status(call) for call in (first, second, third, others[0])} == {(0, "")}
@@ -116,6 +132,7 @@ def test_requests_of_streams_are_not_deferred(monkeypatch: pytest.MonkeyPatch) -
     client = Client(server).connect()
     client.request(b"long")
     client.request(b"long")
+
     assert client.connection.writer.congested
     monkeypatch.setattr(Echo, "deferrable", False)
     client.request(b"watch this")
@@ -127,6 +144,7 @@ def test_unread_stream_messages_do_not_defer_requests(monkeypatch: pytest.Monkey
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     client = Client(EchoServer()).connect()
     client.h2.increment_flow_control_window(1 << 20)
+
     for _ in range(3):
         watch = client.open()
         client.exchange()
@@ -140,11 +158,13 @@ def test_the_response_of_a_cancelled_call_is_discarded() -> None:
     client = Client(server).connect()
     calls = [client.request(b"long"), client.request(b"long")]
     assert client.connection.writer.backlog
+
     kept = [weakref.ref(call) for call in server.calls]
     server.calls.clear()
     for call in calls:
         client.h2.reset_stream(call)
     client.exchange()
+
     assert client.connection.writer.backlog == 0
     assert not any(call() for call in kept)
 
@@ -155,8 +175,10 @@ def test_many_calls_of_a_closed_connection_are_cancelled_in_slices() -> None:
     for _ in range(1000):
         client.open()
     client.exchange()
+
     client.connection.connection_lost(None)
     assert 0 < sum(call.is_cancelled for call in server.calls) < 1000
+
     client.loop.advance()
     assert all(call.is_cancelled for call in server.calls)
 
@@ -174,6 +196,7 @@ def test_a_closed_connection_has_no_reference_cycles() -> None:
         # Reference cycles created by the test itself.
         server.calls.clear()
         del client.network.connection, client
+
         assert gone() is None
     finally:
         gc.enable()
@@ -183,8 +206,10 @@ def test_many_waiting_responses_are_sent_in_slices() -> None:
     client = Client(EchoServer(responses={b"long": b"x" * 65_530})).connect()
     client.request(b"long")  # uses up the window
     calls = [send_request(client, b"x") for _ in range(1000)]
+
     client.h2.increment_flow_control_window(1 << 20)
     client.connection.data_received(client.h2.data_to_send())
     assert 0 < client.network.written.count(b"grpc-status") <= 500
+
     client.exchange()
     assert all(client.status(call) == (0, "") for call in calls)
