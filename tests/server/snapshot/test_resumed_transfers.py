@@ -36,7 +36,7 @@ def sender(tmp_path: Path) -> Iterator[LmdbBackend]:
         backend.put(Bucket.KEY, b"%03d" % number, b"value %d" % number)
     backend.put(Bucket.LEASE, b"lease", b"")
     backend.put(Bucket.MEMBERS, (1).to_bytes(8, "big"), Member(ID=1).SerializeToString())
-    backend.seal(9, 2)
+    backend.seal(index=9, term=2)
     backend.flush()
     yield backend
     backend.close()
@@ -122,7 +122,7 @@ def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directo
 
     # The sender's state changes, and it sends another snapshot.
     sender.delete(Bucket.KEY, b"000")
-    sender.seal(10, 2)
+    sender.seal(index=10, term=2)
     sender.flush()
     for part in parts_of(sender, b"two"):
         receiver.add(part)

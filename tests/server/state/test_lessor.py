@@ -20,7 +20,7 @@ def backend():
 @pytest.fixture
 def lessor(backend):
     lessor = Lessor(backend, min_ttl=2)
-    lessor.promote(0.0, 0.0)
+    lessor.promote(now=0.0, extend=0.0)
     return lessor
 
 
@@ -38,17 +38,17 @@ def restarted(backend: MemoryBackend, keys: dict[bytes, int] | None = None) -> L
 @pytest.mark.parametrize("own_minimum", [1, 2, 8])
 def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged):
     lessor = Lessor(backend, min_ttl=own_minimum)
-    assert lessor.grant(1, logged, 0.0) == logged
+    assert lessor.grant(1, ttl=logged, now=0.0) == logged
     assert lessor.granted_ttl(1) == logged
     check_lessor(lessor)
 
 
 def test_a_lease_id_may_be_negative_but_not_zero(lessor, backend):
-    lessor.grant(-7, 5, 0.0)
+    lessor.grant(-7, ttl=5, now=0.0)
     assert -7 in lessor
     assert restarted(backend).granted_ttl(-7) == 5
     with pytest.raises(Refused) as refused:
-        lessor.grant(0, 5, 0.0)
+        lessor.grant(0, ttl=5, now=0.0)
     assert refused.value.status == LEASE_NOT_FOUND
 
 
@@ -57,51 +57,51 @@ def test_a_lease_id_may_be_negative_but_not_zero(lessor, backend):
 
 def test_due_leases_are_ordered_by_expiry(lessor):
     for lease, ttl in ((1, 9), (2, 3), (3, 6)):
-        lessor.grant(lease, ttl, 0.0)
-    assert lessor.due(100.0) == [2, 3, 1]
+        lessor.grant(lease, ttl=ttl, now=0.0)
+    assert lessor.due(now=100.0) == [2, 3, 1]
 
 
 def test_no_more_than_the_limit_is_due_at_a_time(lessor):
     for lease in range(1, 11):
-        lessor.grant(lease, 5, 0.0)
-    assert len(lessor.due(9.0, limit=4)) == 4
-    assert len(lessor.due(9.0, limit=4)) == 4
-    assert len(lessor.due(9.0, limit=4)) == 2
+        lessor.grant(lease, ttl=5, now=0.0)
+    assert len(lessor.due(now=9.0, limit=4)) == 4
+    assert len(lessor.due(now=9.0, limit=4)) == 4
+    assert len(lessor.due(now=9.0, limit=4)) == 2
     assert len(lessor._revoking) == 10
 
 
 def test_a_lease_that_is_not_revoked_is_due_again_after_three_seconds(lessor):
-    lessor.grant(1, 5, 0.0)
-    assert lessor.due(5.0) == [1]
-    assert lessor.due(7.9) == []
-    assert lessor.due(8.0) == [1]
+    lessor.grant(1, ttl=5, now=0.0)
+    assert lessor.due(now=5.0) == [1]
+    assert lessor.due(now=7.9) == []
+    assert lessor.due(now=8.0) == [1]
 
     lessor.forget(1)
-    assert lessor.due(20.0) == []
+    assert lessor.due(now=20.0) == []
     assert len(lessor._revoking) == 0
 
 
 def test_an_expired_lease_cannot_be_renewed(lessor):
-    lessor.grant(1, 5, 0.0)
-    assert lessor.renew(1, 5.0) == 0
-    assert lessor.is_expired(1, 5.0)
-    assert lessor.due(5.0) == [1]
-    assert lessor.renew(1, 5.5) == 0
+    lessor.grant(1, ttl=5, now=0.0)
+    assert lessor.renew(1, now=5.0) == 0
+    assert lessor.is_expired(1, now=5.0)
+    assert lessor.due(now=5.0) == [1]
+    assert lessor.renew(1, now=5.5) == 0
 
 
 def test_an_id_granted_again_is_not_due_at_its_old_time(lessor):
-    lessor.grant(1, 5, 0.0)
+    lessor.grant(1, ttl=5, now=0.0)
     lessor.forget(1)
-    lessor.grant(1, 100, 1.0)
-    assert lessor.due(50.0) == []
-    assert lessor.due(101.0) == [1]
+    lessor.grant(1, ttl=100, now=1.0)
+    assert lessor.due(now=50.0) == []
+    assert lessor.due(now=101.0) == [1]
 
 
 def test_leases_are_listed_nearest_expiry_first(lessor):
     for lease, ttl in ((1, 50), (2, 10), (3, 30)):
-        lessor.grant(lease, ttl, 0.0)
+        lessor.grant(lease, ttl=ttl, now=0.0)
     assert [lease for _, lease in finish(lessor.by_expiry(lessor.ids()))] == [2, 3, 1]
-    lessor.renew(3, 25.0)
+    lessor.renew(3, now=25.0)
     assert [lease for _, lease in finish(lessor.by_expiry(lessor.ids()))] == [2, 1, 3]
 
 
@@ -109,35 +109,35 @@ def test_leases_are_listed_nearest_expiry_first(lessor):
 
 
 def test_a_pause_of_the_process_lengthens_every_lease(lessor):
-    lessor.grant(1, 5, 0.0)
-    lessor.grant(2, 7, 0.0)
+    lessor.grant(1, ttl=5, now=0.0)
+    lessor.grant(2, ttl=7, now=0.0)
 
     lessor.lengthen_all(60.0)
-    assert lessor.due(64.9) == []
-    assert lessor.remaining(1, 64.0) == 1.0
-    assert lessor.due(65.0) == [1]
+    assert lessor.due(now=64.9) == []
+    assert lessor.remaining(1, now=64.0) == 1.0
+    assert lessor.due(now=65.0) == [1]
 
-    lessor.grant(3, 5, 65.0)
+    lessor.grant(3, ttl=5, now=65.0)
     assert lessor.next_due() == 67.0
-    assert lessor.due(70.0) == [2, 1, 3]
+    assert lessor.due(now=70.0) == [2, 1, 3]
 
 
 def test_a_pause_does_not_extend_a_lease_that_is_being_revoked(lessor):
-    lessor.grant(1, 5, 0.0)
+    lessor.grant(1, ttl=5, now=0.0)
     lessor.attach(1, b"lock")
-    assert lessor.due(5.0) == [1]
+    assert lessor.due(now=5.0) == [1]
 
     lessor.lengthen_all(60.0)
-    assert lessor.renew(1, 65.1) == 0, "a lease that is being revoked must not be renewed"
-    assert lessor.is_expired(1, 65.1)
-    assert lessor.remaining(1, 64.0) == 0.0
-    assert lessor.due(68.0) == [1], "a revocation that got lost is tried again"
+    assert lessor.renew(1, now=65.1) == 0, "a lease that is being revoked must not be renewed"
+    assert lessor.is_expired(1, now=65.1)
+    assert lessor.remaining(1, now=64.0) == 0.0
+    assert lessor.due(now=68.0) == [1], "a revocation that got lost is tried again"
 
 
 def test_nothing_is_kept_of_removed_leases(lessor):
     for lease in range(1, 1001):
-        lessor.grant(lease, MAX_TTL, 0.0)
-        lessor.renew(lease, 1.0)
+        lessor.grant(lease, ttl=MAX_TTL, now=0.0)
+        lessor.renew(lease, now=1.0)
         lessor.forget(lease)
     assert lessor.next_due() is None
     check_lessor(lessor)
@@ -148,112 +148,112 @@ def test_nothing_is_kept_of_removed_leases(lessor):
 
 def test_before_promotion_nothing_is_due_and_the_full_ttl_remains(backend):
     lessor = Lessor(backend)
-    lessor.grant(1, 5, 0.0)
+    lessor.grant(1, ttl=5, now=0.0)
     assert not lessor.primary
-    assert lessor.due(1e9) == []
+    assert lessor.due(now=1e9) == []
     assert lessor.next_due() is None
-    assert lessor.remaining(1, 1e9) == 5.0
+    assert lessor.remaining(1, now=1e9) == 5.0
 
 
 def test_promotion_gives_every_lease_its_full_ttl_and_an_extension(lessor, backend):
-    lessor.grant(1, 10, 0.0)
+    lessor.grant(1, ttl=10, now=0.0)
     again = restarted(backend)
-    again.promote(9.0, 1.0)
-    assert again.remaining(1, 9.0) == 11.0
-    assert again.due(19.9) == []
-    assert again.due(20.0) == [1]
+    again.promote(now=9.0, extend=1.0)
+    assert again.remaining(1, now=9.0) == 11.0
+    assert again.due(now=19.9) == []
+    assert again.due(now=20.0) == [1]
 
 
 def test_promotion_uses_the_remaining_ttl_of_a_checkpoint(lessor, backend):
-    lessor.grant(1, 1000, 0.0)
-    lessor.checkpoint(1, 300)
-    lessor.checkpoint(99, 300)  # an unknown lease is ignored
+    lessor.grant(1, ttl=1000, now=0.0)
+    lessor.checkpoint(1, remaining_ttl=300)
+    lessor.checkpoint(99, remaining_ttl=300)  # an unknown lease is ignored
     again = restarted(backend)
-    again.promote(0.0, 0.0)
+    again.promote(now=0.0, extend=0.0)
 
-    assert again.remaining(1, 0.0) == 300.0
-    again.renew(1, 1.0)
+    assert again.remaining(1, now=0.0) == 300.0
+    again.renew(1, now=1.0)
     assert again.is_checkpointed(1), "a local renewal must not clear a replicated checkpoint"
 
     # A replicated checkpoint of 0 restores the full TTL.
-    again.checkpoint(1, 0)
+    again.checkpoint(1, remaining_ttl=0)
     assert not again.is_checkpointed(1)
 
-    again.promote(1.0, 0.0)
-    assert again.remaining(1, 1.0) == 1000.0
+    again.promote(now=1.0, extend=0.0)
+    assert again.remaining(1, now=1.0) == 1000.0
     assert restarted(backend).failover_ttl(1) == 1000
 
 
 def checkpointing() -> Lessor:
     """Return a leader's lessor that makes checkpoints every 300 seconds."""
     lessor = Lessor(MemoryBackend(), checkpoint_interval=300.0)
-    lessor.promote(0.0, 0.0)
+    lessor.promote(now=0.0, extend=0.0)
     return lessor
 
 
 def test_checkpoints_are_for_long_leases():
     lessor = checkpointing()
-    lessor.grant(1, 1000, 0.0)
-    lessor.grant(2, 300, 0.0)
-    lessor.grant(3, 310, 0.0)
+    lessor.grant(1, ttl=1000, now=0.0)
+    lessor.grant(2, ttl=300, now=0.0)
+    lessor.grant(3, ttl=310, now=0.0)
 
-    # `checkpoints(now, limit)` returns pairs of a lease and its remaining TTL.
-    assert lessor.checkpoints(299.0, 10) == []
-    assert lessor.checkpoints(300.5, 10) == [(1, 700), (3, 10)]
-    assert lessor.checkpoints(599.0, 10) == []
+    # A checkpoint is a lease and its remaining TTL.
+    assert lessor.checkpoints(now=299.0, limit=10) == []
+    assert lessor.checkpoints(now=300.5, limit=10) == [(1, 700), (3, 10)]
+    assert lessor.checkpoints(now=599.0, limit=10) == []
 
 
 def test_a_lease_that_is_renewed_needs_no_checkpoint():
     lessor = checkpointing()
-    lessor.grant(1, 310, 0.0)
-    lessor.renew(1, 250.0)
-    assert lessor.checkpoints(300.0, 10) == []
+    lessor.grant(1, ttl=310, now=0.0)
+    lessor.renew(1, now=250.0)
+    assert lessor.checkpoints(now=300.0, limit=10) == []
     assert not lessor.is_checkpointed(1)
-    assert lessor.checkpoints(550.0, 10) == [(1, 10)]
+    assert lessor.checkpoints(now=550.0, limit=10) == [(1, 10)]
 
 
 def test_a_pending_checkpoint_is_known():
     lessor = checkpointing()
-    lessor.grant(1, 1000, 0.0)
+    lessor.grant(1, ttl=1000, now=0.0)
     assert not lessor.is_checkpointed(1)
-    assert lessor.checkpoints(300.0, 10) == [(1, 700)]
+    assert lessor.checkpoints(now=300.0, limit=10) == [(1, 700)]
     assert lessor.is_checkpointed(1), "a proposed checkpoint must count before it is committed"
 
-    lessor.checkpoint(1, 700)
-    lessor.checkpoint(1, 0)
+    lessor.checkpoint(1, remaining_ttl=700)
+    lessor.checkpoint(1, remaining_ttl=0)
     assert not lessor.is_checkpointed(1)
 
 
 def test_a_lease_with_a_reused_id_gets_one_checkpoint():
     lessor = checkpointing()
-    lessor.grant(1, 1000, 0.0)
+    lessor.grant(1, ttl=1000, now=0.0)
     lessor.forget(1)
-    lessor.grant(1, 1000, 10.0)
-    assert lessor.checkpoints(310.0, 10) == [(1, 700)]
+    lessor.grant(1, ttl=1000, now=10.0)
+    assert lessor.checkpoints(now=310.0, limit=10) == [(1, 700)]
 
 
 def test_without_an_interval_there_are_no_checkpoints(lessor):
-    lessor.grant(1, 1000, 0.0)
-    assert lessor.checkpoints(900.0, 10) == []
+    lessor.grant(1, ttl=1000, now=0.0)
+    assert lessor.checkpoints(now=900.0, limit=10) == []
 
 
 def test_checkpoints_come_in_bounded_batches():
     lessor = checkpointing()
     for lease in range(1, 8):
-        lessor.grant(lease, 1000, 0.0)
-    batches = [len(lessor.checkpoints(300.0, 3)) for _ in range(4)]
+        lessor.grant(lease, ttl=1000, now=0.0)
+    batches = [len(lessor.checkpoints(now=300.0, limit=3)) for _ in range(4)]
     assert batches == [3, 3, 1, 0]
 
 
 def test_a_demoted_member_revokes_nothing(lessor):
-    lessor.grant(1, 5, 0.0)
-    lessor.due(5.0)
+    lessor.grant(1, ttl=5, now=0.0)
+    lessor.due(now=5.0)
     lessor.demote()
-    assert lessor.due(100.0) == []
+    assert lessor.due(now=100.0) == []
     assert len(lessor._revoking) == 0
 
-    lessor.promote(100.0, 0.0)
-    assert lessor.due(105.0) == [1]
+    lessor.promote(now=100.0, extend=0.0)
+    assert lessor.due(now=105.0) == [1]
 
 
 def all_due(lessor: Lessor, now: float) -> list[int]:
@@ -261,7 +261,7 @@ def all_due(lessor: Lessor, now: float) -> list[int]:
     found: list[int] = []
     while lessor.is_behind(now):
         before = set(lessor._queue)
-        found += lessor.due(now, limit=100)
+        found += lessor.due(now=now, limit=100)
         assert len(set(lessor._queue) - before) <= 2 * SCHEDULED_PER_CALL + 100
     return found
 
@@ -269,11 +269,11 @@ def all_due(lessor: Lessor, now: float) -> list[int]:
 def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backend):
     lessor = Lessor(backend)
     for lease in range(1, 4001):
-        lessor.grant(lease, 10, 0.0)
+        lessor.grant(lease, ttl=10, now=0.0)
 
-    lessor.promote(0.0, 0.0)
+    lessor.promote(now=0.0, extend=0.0)
     assert len(lessor._queue) <= SCHEDULED_PER_CALL
-    assert lessor.remaining(1, 0.0) == 10
+    assert lessor.remaining(1, now=0.0) == 10
 
     for second in range(4):
         found = all_due(lessor, 10.0 + second)
@@ -287,10 +287,10 @@ def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backen
 def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
     lessor = Lessor(backend)
     for lease in range(1, 4001):
-        lessor.grant(lease, 10, 0.0)
+        lessor.grant(lease, ttl=10, now=0.0)
 
-    lessor.promote(0.0, 0.0)
-    assert all(lessor.renew(lease, 1.0) == 10 for lease in range(1, 4001))
+    lessor.promote(now=0.0, extend=0.0)
+    assert all(lessor.renew(lease, now=1.0) == 10 for lease in range(1, 4001))
     assert all_due(lessor, 10.5) == []
     assert len(all_due(lessor, 11.0)) == 4000
 
@@ -299,8 +299,8 @@ def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
 
 
 def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):
-    lessor.grant(1, 5, 0.0)
-    lessor.grant(2, 50, 0.0)
+    lessor.grant(1, ttl=5, now=0.0)
+    lessor.grant(2, ttl=50, now=0.0)
     lessor.forget(2)
 
     again = restarted(backend, {b"a": 1, b"b": 1, b"lost": 2})
@@ -312,7 +312,7 @@ def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):
 
 
 def test_records_are_encoded_as_in_etcd(lessor, backend):
-    lessor.grant(0x123456789ABCDEF0, 300, 0.0)
+    lessor.grant(0x123456789ABCDEF0, ttl=300, now=0.0)
     stored = dict(backend.scan(Bucket.LEASE))
     # leasepb.Lease {ID = 1, TTL = 2}
     assert stored == {bytes.fromhex("123456789abcdef0"): bytes.fromhex("08f0bdf3d589cf959a1210ac02")}
@@ -323,7 +323,7 @@ def test_random_operations(seed, backend):
     """Compare with a table of expiries: no lease is due early, and each is due at the next check after its expiry."""
     rng = random.Random(seed)
     lessor = Lessor(backend)
-    lessor.promote(0.0, 0.0)
+    lessor.promote(now=0.0, extend=0.0)
     now = 0.0
     shift = 0.0
     expiry: dict[int, float] = {}
@@ -334,14 +334,14 @@ def test_random_operations(seed, backend):
         lease = rng.randint(1, 12)
         match rng.choice(["grant", "renew", "renew", "due", "due", "forget", "pause"]):
             case "grant" if lease not in expiry:
-                expiry[lease] = now + lessor.grant(lease, rng.randint(1, 9), now)
+                expiry[lease] = now + lessor.grant(lease, ttl=rng.randint(1, 9), now=now)
             case "renew":
                 alive = lease in expiry and expiry[lease] > now and lease not in doomed
-                assert bool(lessor.renew(lease, now)) == alive
+                assert bool(lessor.renew(lease, now=now)) == alive
                 if alive:
                     expiry[lease] = now + lessor.granted_ttl(lease)
             case "due":
-                for found in lessor.due(now):
+                for found in lessor.due(now=now):
                     assert expiry[found] <= now + 1e-6 or found in doomed
                     doomed.add(found)
                     if rng.random() < 0.7:
@@ -349,7 +349,7 @@ def test_random_operations(seed, backend):
                         del expiry[found]
                         doomed.remove(found)
                 for late, instant in expiry.items():
-                    assert instant > now or lessor.is_expired(late, now)
+                    assert instant > now or lessor.is_expired(late, now=now)
             case "forget" if lease in expiry:
                 lessor.forget(lease)
                 del expiry[lease]
@@ -366,5 +366,5 @@ def test_random_operations(seed, backend):
     later = now + 20.0
     seen: set[int] = set()
     for step in range(5):
-        seen.update(lessor.due(later + 4 * step))
+        seen.update(lessor.due(now=later + 4 * step))
     assert seen == set(expiry)

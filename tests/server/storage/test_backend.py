@@ -39,12 +39,12 @@ def _fill(backend: StorageBackend, numbers: range, index: int) -> None:
     """Put a record for each number, and seal them as the log entry `index`."""
     for number in numbers:
         backend.put(KEY, _key(number), b"v%d" % number)
-    backend.seal(index, 1)
+    backend.seal(index=index, term=1)
 
 
 def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBackend) -> None:
     backend.put(KEY, b"k", b"v")
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
 
     job = backend.begin_flush()
     assert job is not None
@@ -62,7 +62,7 @@ def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBa
 
 def test_rule_1_a_failed_flush_cannot_be_finished(backend: LmdbBackend) -> None:
     backend.put(KEY, b"k", b"v")
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     job = backend.begin_flush()
     assert job is not None
     with pytest.raises(InvariantBroken, match="before it succeeded"):
@@ -78,7 +78,7 @@ def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
     backend = LmdbBackend.open(files, tmp_path)
     backend.put(KEY, b"whole", b"1")
     backend.delete(KEY, b"gone")
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
 
     # The next entry is half applied, and not sealed, when the flush runs.
     backend.put(KEY, b"part", b"2")
@@ -104,7 +104,7 @@ def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Pat
     for number in range(20):
         backend.put(KEY, _key(number), b"x" * 600)
     reported.append(backend.lagging)
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     job = backend.begin_flush()
     assert job is not None
     reported.append(backend.lagging)
@@ -125,7 +125,7 @@ def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> N
     backend.flush()
 
     backend.delete(KEY, _key(0))
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
 
     after = LmdbBackend.open(files.crash(), tmp_path)
@@ -167,7 +167,7 @@ def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBacke
     jobs: list[FlushJob] = []
     steps = [
         lambda: None,
-        lambda: backend.seal(2, 1),
+        lambda: backend.seal(index=2, term=1),
         lambda: jobs.extend(filter(None, [backend.begin_flush()])),
         lambda: jobs[0].run(),
         lambda: backend.finish_flush(jobs[0]),
@@ -193,7 +193,7 @@ def test_get_many_of_a_missing_key_breaks_an_invariant(backend: LmdbBackend, mis
     if flushed == "the record":
         backend.flush()
     backend.delete(KEY, _key(2))
-    backend.seal(2, 1)
+    backend.seal(index=2, term=1)
     if flushed == "the deletion":
         backend.flush()
 
@@ -202,10 +202,10 @@ def test_get_many_of_a_missing_key_breaks_an_invariant(backend: LmdbBackend, mis
 
 
 def test_the_sealed_position_never_goes_back(backend: LmdbBackend) -> None:
-    backend.seal(5, 1)
-    backend.seal(5, 1)
+    backend.seal(index=5, term=1)
+    backend.seal(index=5, term=1)
     with pytest.raises(InvariantBroken):
-        backend.seal(4, 1)
+        backend.seal(index=4, term=1)
 
 
 def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBackend) -> None:
@@ -253,7 +253,7 @@ def test_sizes_grow_with_what_is_written_and_free_pages_stay_allocated(backend: 
         backend.put(KEY, _key(number), b"x" * 1000)
     assert backend.size - empty > 200_000, "unflushed changes count too"
 
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
     full = backend.size
     used = backend.size_in_use
@@ -262,9 +262,9 @@ def test_sizes_grow_with_what_is_written_and_free_pages_stay_allocated(backend: 
 
     for number in range(200):
         backend.delete(KEY, _key(number))
-    backend.seal(2, 1)
+    backend.seal(index=2, term=1)
     backend.flush()
-    backend.seal(3, 1)
+    backend.seal(index=3, term=1)
     backend.flush()
 
     assert backend.size >= full, "LMDB gives nothing back to the file system"
@@ -275,7 +275,7 @@ def test_the_map_grows_before_a_flush_that_would_not_fit(tmp_path: Path) -> None
     backend = LmdbBackend.open(RealFiles(), tmp_path, map_size=1 << 20)
     for number in range(1000):
         backend.put(KEY, _key(number), b"x" * 4000)
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
 
     assert backend.durable_applied == (1, 1)
@@ -289,12 +289,12 @@ def test_the_map_has_room_for_a_flush_that_changes_every_page(tmp_path: Path) ->
     for index in range(20):
         for number in range(index * 1000, (index + 1) * 1000):
             backend.put(KEY, _key(number), b"x" * 1000)
-        backend.seal(index + 1, 1)
+        backend.seal(index=index + 1, term=1)
         backend.flush()
 
     for number in range(0, 20_000, 3):  # one record of each page
         backend.delete(KEY, _key(number))
-    backend.seal(21, 1)
+    backend.seal(index=21, term=1)
     backend.flush()
     assert backend.durable_applied == (21, 1)
 
@@ -306,7 +306,7 @@ def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path
     reader = backend.database_reader()  # while it is open, the map cannot grow
     for number in range(1000):
         backend.put(KEY, _key(number), b"x" * 4000)
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
 
     job = backend.begin_flush()
     assert job is not None
@@ -314,7 +314,7 @@ def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path
         job.run()
 
     backend.put(KEY, _key(0), b"later")
-    backend.seal(2, 1)
+    backend.seal(index=2, term=1)
     assert backend.get(KEY, _key(1)) == b"x" * 4000
 
     reader.close()
@@ -339,7 +339,7 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
         files = LossyFiles()
         backend = LmdbBackend.open(FaultyFiles(files, Fault(DATABASE, 2, number)), directory)
         backend.put(KEY, b"k", b"v")
-        backend.seal(1, 1)
+        backend.seal(index=1, term=1)
 
         job = backend.begin_flush()
         assert job is not None
@@ -365,7 +365,7 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
 def test_the_format_rises_with_the_first_record_that_older_servers_would_ignore(tmp_path: Path, bucket: Bucket) -> None:
     with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
         backend.put(bucket, b"key", b"value")
-        backend.seal(1, 1)
+        backend.seal(index=1, term=1)
         backend.flush()
         known_at_first = bucket in (Bucket.KEY, Bucket.LEASE, META, Bucket.ALARM, Bucket.MEMBERS)
         assert (backend.format == 1) == known_at_first
@@ -374,7 +374,7 @@ def test_the_format_rises_with_the_first_record_that_older_servers_would_ignore(
 @pytest.mark.parametrize(("version", "what"), [(FORMAT + 1, "newer version"), (0, "unknown version")])
 def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, what: str) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path)
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
 
     backend.put(META, FORMAT_KEY, version.to_bytes(2, "big"))
@@ -399,7 +399,7 @@ def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bo
     files = LossyFiles(skip=[skip] if skip else [])
     backend = LmdbBackend.open(files, tmp_path)
     backend.put(KEY, b"k", b"v")
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
 
     after = LmdbBackend.open(files.crash(), tmp_path)
@@ -410,7 +410,7 @@ def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bo
 def test_a_scan_reads_large_values_in_chunks_of_limited_size(backend: LmdbBackend) -> None:
     for number in range(5):
         backend.put(KEY, _key(number), bytes(CHUNK_BYTES // 2))
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
 
     with backend.database_reader() as reader:
@@ -422,7 +422,7 @@ def test_a_scan_continues_after_a_key_of_the_maximum_length(backend: LmdbBackend
     keys = [bytes([number]) * 511 for number in range(3)]
     for key in keys:
         backend.put(KEY, key, bytes(CHUNK_BYTES))
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
     assert [key for key, _ in backend.scan(KEY)] == keys
 
@@ -446,13 +446,13 @@ def test_defragmentation_frees_scattered_records_and_keeps_all_buckets(backend: 
         backend.put(bucket, b"k" * 511, bucket.value.encode())
     keys = [_key(number) for number in range(4 * CHUNK)]
     backend.put_many(KEY, keys, [key * 25 for key in keys])
-    backend.seal(1, 1)
+    backend.seal(index=1, term=1)
     backend.flush()
     full = backend.size_in_use
 
     for key in keys[1::3] + keys[2::3]:
         backend.delete(KEY, key)
-    backend.seal(2, 1)
+    backend.seal(index=2, term=1)
     backend.flush()
 
     before = [list(backend.scan(bucket)) for bucket in Bucket]

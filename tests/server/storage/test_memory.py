@@ -41,8 +41,8 @@ def test_a_missing_key_among_many_breaks_an_invariant():
 
 def test_the_sealed_position_never_goes_back():
     backend = MemoryBackend()
-    backend.seal(5, 1)
-    backend.seal(5, 1)
+    backend.seal(index=5, term=1)
+    backend.seal(index=5, term=1)
     assert backend.applied == (5, 1)
     with pytest.raises(InvariantBroken):
-        backend.seal(4, 1)
+        backend.seal(index=4, term=1)

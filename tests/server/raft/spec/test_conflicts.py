@@ -44,17 +44,17 @@ def test_a_conflict_is_found_term_by_term(leader, follower, hint, probe):
     ahead = Member(1, log=leader, term=max(leader + follower))
     behind = Member(2, log=follower, term=max(follower))
     ahead.win_election()
-    behind.follow(1, ahead.term)
+    behind.follow(leader=1, term=ahead.term)
 
-    (response,) = behind.receive(Kind.APP, 1, ahead.term, index=len(leader), log_term=leader[-1])
+    (response,) = behind.receive(Kind.APP, sender=1, term=ahead.term, index=len(leader), log_term=leader[-1])
     assert (response.reject, response.hint, response.log_term) == (True, *hint)
 
     rejection = {"reject": True, "index": response.index, "hint": response.hint, "log_term": hint[1]}
-    (next_probe,) = of_kind(Kind.APP, ahead.receive(Kind.APP_RESP, 2, **rejection))
+    (next_probe,) = of_kind(Kind.APP, ahead.receive(Kind.APP_RESP, sender=2, **rejection))
     assert (next_probe.index, next_probe.log_term) == probe
 
     (accepted,) = behind.receive(
-        Kind.APP, 1, index=next_probe.index, log_term=next_probe.log_term, entries=next_probe.entries
+        Kind.APP, sender=1, index=next_probe.index, log_term=next_probe.log_term, entries=next_probe.entries
     )
     assert not accepted.reject
 
@@ -64,8 +64,8 @@ def test_a_replaced_tail_is_not_read_from_disk():
     follower = Member(2, log=[1, 1])
 
     # The leader of term 2 replaces the log. The next leader then asks about the old entry 2.
-    follower.step(Kind.APP, 1, 2, entries=entries(1, 2))
-    follower.step(Kind.APP, 3, 3, index=2, log_term=1)
+    follower.step(Kind.APP, sender=1, term=2, entries=entries(1, 2))
+    follower.step(Kind.APP, sender=3, term=3, index=2, log_term=1)
     responses = [m for m in follower.take_ready().messages_after_sync if m.term == 3]
     assert [(m.reject, m.index, m.hint) for m in responses] == [(True, 2, 0)]
 
@@ -77,7 +77,7 @@ def test_a_delayed_append_reaches_a_follower_that_compacted():
     follower.start(applied=0)
     follower.core.log.committed = follower.core.log.applied = 0  # as if the entries had not been committed
 
-    (response,) = follower.receive(Kind.APP, 1, 1, index=1, log_term=1, entries=entries(2, 1))
+    (response,) = follower.receive(Kind.APP, sender=1, term=1, index=1, log_term=1, entries=entries(2, 1))
     assert response.reject is True
     assert response.index == 1
     assert response.log_term == 0
@@ -85,7 +85,7 @@ def test_a_delayed_append_reaches_a_follower_that_compacted():
     # The leader then probes from the start of its log.
     leader = Member(1, log=[1, 1, 1], term=0 + 1).win_election()
     leader.progress(2).next = 2
-    (probe,) = of_kind(Kind.APP, leader.receive(Kind.APP_RESP, 2, reject=True, index=1, hint=0, log_term=0))
+    (probe,) = of_kind(Kind.APP, leader.receive(Kind.APP_RESP, sender=2, reject=True, index=1, hint=0, log_term=0))
     assert probe.index == 0
 
 
@@ -119,7 +119,7 @@ def test_responses_update_the_progress(index, reject, match, next_index, sent, c
         member.progress(id).next = 3
         member.progress(id).paused = False
 
-    out = of_kind(Kind.APP, member.receive(Kind.APP_RESP, 2, reject=reject, index=index, hint=index))
+    out = of_kind(Kind.APP, member.receive(Kind.APP_RESP, sender=2, reject=reject, index=index, hint=index))
     peer = member.progress(2)
     assert peer.match == match
     assert peer.next == next_index
@@ -133,18 +133,18 @@ def test_an_outdated_response_ends_no_probe():
     member.ack(2)
     member.node.report_unreachable(2)
 
-    member.ack(2, 2)
+    member.ack(2, index=2)
     assert member.progress(2).state is ProgressState.PROBE
 
-    member.ack(2, 3)
+    member.ack(2, index=3)
     assert member.progress(2).state is ProgressState.REPLICATE
 
 
 def test_logs_converge_after_reordered_appends():
     leader = Member(1, (1, 2)).win_election()
     follower = Member(2, (1, 2))
-    follower.follow(1, 1)
-    leader.ack(2, 0)
+    follower.follow(leader=1, term=1)
+    leader.ack(2, index=0)
 
     # The follower receives three appends in reverse order.
     sent = [message for _ in range(3) for message in of_kind(Kind.APP, leader.propose())]
@@ -163,22 +163,22 @@ def test_a_heartbeat_response_triggers_missing_entries():
     member = Member(log=[1, 1], term=1).win_election()
 
     for _ in range(2):
-        assert len(of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))) == 1
+        assert len(of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, sender=2))) == 1
     member.ack(2)
-    assert of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2)) == []
+    assert of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, sender=2)) == []
 
 
 def test_a_heartbeat_commits_no_more_than_the_peer_has():
     member = Member(log=[1, 1], term=1).win_election()
 
     member.ack(2)
-    member.ack(3, 1)
+    member.ack(3, index=1)
     assert member.commit == 3
     assert {m.to: m.commit for m in member.tick()} == {2: 3, 3: 1}
 
     # A follower's commit index never goes back.
     follower = Member(2, log=[1, 1], commit=2)
-    follower.receive(Kind.HEARTBEAT, 1, 1, commit=1)
+    follower.receive(Kind.HEARTBEAT, sender=1, term=1, commit=1)
     assert follower.commit == 2
 
 
@@ -243,7 +243,7 @@ def test_the_leader_counts_its_own_log_late():
     writing = member.take_ready()
 
     # The leader is deposed while it writes the entry.
-    member.step(Kind.HEARTBEAT, 2, 2)
+    member.step(Kind.HEARTBEAT, sender=2, term=2)
     member.finish_ready(writing)
 
     assert member.role == FOLLOWER
@@ -257,13 +257,13 @@ def test_overwritten_entries_are_not_counted():
     writing = member.take_ready()
 
     # While the entry is being written, the leader of term 2 overwrites it.
-    member.step(Kind.APP, 2, 2, index=0, entries=entries(1, 2, 2))
+    member.step(Kind.APP, sender=2, term=2, index=0, entries=entries(1, 2, 2))
     member.node.campaign()
     member.finish_ready(writing)
     assert member.core.log.stable_index == 0
 
     member.process_ready()
-    member.receive(Kind.VOTE_RESP, 3)
+    member.receive(Kind.VOTE_RESP, sender=3)
     assert member.role == LEADER
     assert member.terms == [2, 2, 3]
     assert member.progress(1).match == 3
@@ -274,9 +274,9 @@ def test_followers_can_commit_without_the_leaders_disk():
     member.node.propose(b"some")
     member.take_ready()
 
-    member.step(Kind.APP_RESP, 2, index=2)
+    member.step(Kind.APP_RESP, sender=2, index=2)
     assert member.commit == 1, "one of three has entry 2 durably"
 
-    member.step(Kind.APP_RESP, 3, index=2)
+    member.step(Kind.APP_RESP, sender=3, index=2)
     assert member.commit == 2
     assert member.core.log.max_appliable_index() < 2, "the leader must not apply entries that it has not synced"

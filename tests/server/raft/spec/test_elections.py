@@ -34,7 +34,7 @@ def in_role(role: object, **settings: Any) -> Member:
     """Return n1 of three members in this role, in term 1. A pre-candidate is in term 0."""
     member = Member(**settings, pre_vote=role is PRE_CANDIDATE)
     if role is FOLLOWER:
-        member.follow(2, 1)
+        member.follow(leader=2, term=1)
     elif role is LEADER:
         member.win_election()
     else:
@@ -55,14 +55,14 @@ def test_a_new_member_is_a_follower_without_leader():
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE, LEADER])
 def test_a_message_of_a_later_term_makes_a_follower(role):
     member = in_role(role)
-    member.receive(Kind.APP, 2, 2)
+    member.receive(Kind.APP, sender=2, term=2)
     assert member.role == FOLLOWER
     assert member.term == 2
 
 
 def test_a_message_of_an_earlier_term_is_ignored():
-    member = Member().follow(2, 2)
-    assert member.receive(Kind.APP, 3, 1, entries=entries(1, 1)) == []
+    member = Member().follow(leader=2, term=2)
+    assert member.receive(Kind.APP, sender=3, term=1, entries=entries(1, 1)) == []
     assert member.node.leader == 2
     assert member.terms == []
 
@@ -106,7 +106,7 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
     member.process_ready()
 
     for voter in range(2, 2 + granted + rejected):
-        member.receive(Kind.VOTE_RESP, voter, reject=voter >= 2 + granted)
+        member.receive(Kind.VOTE_RESP, sender=voter, reject=voter >= 2 + granted)
     assert member.role == role
     assert member.term == 1
 
@@ -116,7 +116,7 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
 )
 def test_one_vote_per_term(voted, asks, granted):
     member = Member(term=1, vote=voted)
-    (response,) = member.receive(Kind.VOTE, asks, 1)
+    (response,) = member.receive(Kind.VOTE, sender=asks, term=1)
     assert response.kind == Kind.VOTE_RESP
     assert response.to == asks
     assert response.term == 1
@@ -127,7 +127,7 @@ def test_one_vote_per_term(voted, asks, granted):
 @pytest.mark.parametrize("later", [0, 1])
 def test_a_candidate_follows_the_winner(later):
     member = in_role(CANDIDATE)
-    member.receive(Kind.APP, 2, 1 + later)
+    member.receive(Kind.APP, sender=2, term=1 + later)
     assert member.role == FOLLOWER
     assert member.term == 1 + later
     assert member.node.leader == 2
@@ -140,7 +140,7 @@ def test_election_timeouts_are_random(role):
 
     for term in range(1, 500):
         if role is FOLLOWER:
-            member.follow(2, term)
+            member.follow(leader=2, term=term)
         else:
             member.node.campaign()
         seen.add(member.core.election_timeout)
@@ -157,7 +157,7 @@ def test_simultaneous_campaigns_are_rare(role):
     for term in range(1, 1001):
         for member in members:
             if role is FOLLOWER:
-                member.step(Kind.HEARTBEAT, member.id % 5 + 1, term)
+                member.step(Kind.HEARTBEAT, sender=member.id % 5 + 1, term=term)
             else:
                 member.node.campaign()
         timeouts = [member.core.election_timeout for member in members]
@@ -182,7 +182,7 @@ def test_simultaneous_campaigns_are_rare(role):
 )
 def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
     member = Member(log=log)
-    (response,) = member.receive(Kind.VOTE, 2, 3, log_term=term, index=index)
+    (response,) = member.receive(Kind.VOTE, sender=2, term=3, log_term=term, index=index)
     assert response.reject is not granted
 
 
@@ -194,7 +194,7 @@ def test_votes_compare_logs(kind, term, index, voted):
     """The voter's log is [2, 2]. It may have voted for the sender n2 or for n3."""
     member = Member(log=[2, 2], term=3, vote=voted)
 
-    (response,) = member.receive(kind, 2, 3, log_term=term, index=index)
+    (response,) = member.receive(kind, sender=2, term=3, log_term=term, index=index)
     better = term == 3 or (term == 2 and index >= 2)
     assert response.reject is not (better and voted != 3)
 
@@ -202,7 +202,7 @@ def test_votes_compare_logs(kind, term, index, voted):
 @pytest.mark.parametrize("log", [[1], [1, 2]])
 def test_a_vote_request_contains_the_last_entry(log):
     member = Member()
-    member.receive(Kind.APP, 2, log[-1], entries=entries(1, *log))
+    member.receive(Kind.APP, sender=2, term=log[-1], entries=entries(1, *log))
     votes = of_kind(Kind.VOTE, member.tick(2 * ELECTION_TICKS - 1))
     assert [(m.to, m.term, m.index, m.log_term) for m in votes] == [
         (voter, log[-1] + 1, len(log), log[-1]) for voter in (2, 3)
@@ -264,7 +264,7 @@ def test_votes_do_not_depend_on_the_role(role, kind, good):
     before = (member.role, member.term, member.core.vote, member.node.leader)
     term = member.term + 1
 
-    response = member.receive(kind, 3, term, log_term=9 if good else 0, index=9)[0]
+    response = member.receive(kind, sender=3, term=term, log_term=9 if good else 0, index=9)[0]
     assert response.term == (term if good or kind is Kind.VOTE else before[1])
     assert response.reject == (not good)
     if kind is Kind.PRE_VOTE:
@@ -338,7 +338,7 @@ def test_delayed_messages_of_former_leaders_are_ignored():
         group.campaign(leader)
 
     # An append from n2's term arrives after n1 was elected again.
-    group[1].receive(Kind.APP, 2, 2, index=2, log_term=2, entries=entries(3, 2))
+    group[1].receive(Kind.APP, sender=2, term=2, index=2, log_term=2, entries=entries(3, 2))
     group.propose(1)
     assert group.logs() == [[1, 2, 3, 3]] * 3
 
@@ -379,7 +379,7 @@ def test_a_late_own_vote_does_not_count():
     writing = member.take_ready()
 
     # Another member wins while the own vote is being written.
-    member.step(Kind.HEARTBEAT, 2, 1)
+    member.step(Kind.HEARTBEAT, sender=2, term=1)
     member.finish_ready(writing)
     member.process_ready()
     assert member.role == FOLLOWER
@@ -391,14 +391,14 @@ def test_the_own_pre_vote_is_not_a_vote():
     member = Member(pre_vote=True)
     member.node.campaign()
     writing = member.take_ready()
-    member.step(Kind.PRE_VOTE_RESP, 2, 1)
+    member.step(Kind.PRE_VOTE_RESP, sender=2, term=1)
     assert member.role == CANDIDATE
     assert member.term == 1
 
     member.finish_ready(writing)
     assert member.core.tracker.votes == {}
 
-    member.step(Kind.VOTE_RESP, 2)
+    member.step(Kind.VOTE_RESP, sender=2)
     assert member.role is CANDIDATE, "its own vote is not on its disk"
 
     member.process_ready()
@@ -434,15 +434,15 @@ def test_no_campaign_before_a_change_is_applied():
     """With one entry per Ready, the search for the change takes several steps."""
     member = Member(max_committed_size=1)
     log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 4)).encode())]
-    member.receive(Kind.APP, 2, 1, entries=log)
+    member.receive(Kind.APP, sender=2, term=1, entries=log)
 
     # The change is committed but not applied: neither a timeout nor a transfer starts an election.
-    member.step(Kind.HEARTBEAT, 2, 1, commit=2)
+    member.step(Kind.HEARTBEAT, sender=2, term=1, commit=2)
     held = member.take_ready()
     member.node.tick()
     for _ in range(2 * ELECTION_TICKS):
         member.node.tick()
-    member.step(Kind.TIMEOUT_NOW, 2)
+    member.step(Kind.TIMEOUT_NOW, sender=2)
 
     assert member.role == FOLLOWER
     assert member.term == 1
@@ -450,11 +450,11 @@ def test_no_campaign_before_a_change_is_applied():
     # Once it is applied, both do.
     member.finish_ready(held)
     member.process_ready()
-    member.step(Kind.TIMEOUT_NOW, 2)
+    member.step(Kind.TIMEOUT_NOW, sender=2)
     assert member.role == CANDIDATE
     assert member.term == 2
 
-    member.receive(Kind.HEARTBEAT, 2, 3)
+    member.receive(Kind.HEARTBEAT, sender=2, term=3)
     member.tick(ELECTION_TICKS)
     assert member.role == CANDIDATE
     assert member.term == 4
@@ -483,7 +483,7 @@ def test_only_a_voter_campaigns(voters, learners, promotable):
 def test_a_learner_does_not_campaign():
     member = Member(2, voters=(1,), learners=(2,))
     member.tick(3 * ELECTION_TICKS)
-    member.receive(Kind.TIMEOUT_NOW, 1, 1)
+    member.receive(Kind.TIMEOUT_NOW, sender=1, term=1)
     assert member.role is FOLLOWER
 
     # After its promotion, it does.
@@ -491,13 +491,13 @@ def test_a_learner_does_not_campaign():
     member.tick(ELECTION_TICKS)
     assert member.role is CANDIDATE
 
-    member.receive(Kind.VOTE_RESP, 1)
+    member.receive(Kind.VOTE_RESP, sender=1)
     assert member.role is LEADER
 
 
 def test_a_learner_votes():
     member = Member(2, voters=(1,), learners=(2,))
-    (response,) = member.receive(Kind.VOTE, 1, 2)
+    (response,) = member.receive(Kind.VOTE, sender=1, term=2)
     assert response.reject is False
     assert member.core.vote == 1
     assert member.storage.hard_state.vote == 1

@@ -26,7 +26,7 @@ def test_a_probed_peer_gets_one_message_at_a_time(answer):
     assert [len(messages) for messages in sent] == [1] + [0] * 8
     assert len(sent[0][0].entries) == 1
 
-    got = of_kind(Kind.APP, member.receive(answer, 2, index=2))
+    got = of_kind(Kind.APP, member.receive(answer, sender=2, index=2))
     assert [len(message.entries) for message in got] == [8 if answer is Kind.APP_RESP else 9]
 
 
@@ -41,10 +41,10 @@ def test_a_response_frees_the_window():
     for _ in range(10):
         member.propose()
 
-    sent = of_kind(Kind.APP, member.ack(2, 3))
+    sent = of_kind(Kind.APP, member.ack(2, index=3))
     assert [len(m.entries) for m in sent if m.entries] == [6], "pending entries must be sent in one message"
     assert len(member.progress(2).inflights) == 3
-    assert of_kind(Kind.APP, member.ack(2, 2)) == [], "an old answer frees nothing"
+    assert of_kind(Kind.APP, member.ack(2, index=2)) == [], "an old answer frees nothing"
     assert len(member.progress(2).inflights) == 3
 
 
@@ -53,7 +53,7 @@ def test_a_heartbeat_response_lets_one_message_through_a_full_window():
     for _ in range(3):
         member.propose()
     for _ in range(3):
-        (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))
+        (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, sender=2))
         assert probe.entries == []
         assert member.progress(2).blocked is True
         assert of_kind(Kind.APP, member.propose()) == []
@@ -63,7 +63,7 @@ def test_the_window_limits_both_messages_and_bytes():
     member = Member(voters=(1, 2), max_inflight_messages=3, max_message_size=2048, max_inflight_size=9000)
     member.node.campaign()
     member.process_ready()
-    member.step(Kind.VOTE_RESP, 2)
+    member.step(Kind.VOTE_RESP, sender=2)
     sent = [len(m.entries) for m in of_kind(Kind.APP, member.propose(b"x" * 1000))]
 
     assert sent == [2], "the empty entry of the term and the first proposal"
@@ -76,7 +76,7 @@ def test_the_window_limits_both_messages_and_bytes():
     batches = []
     last = 2
     while last < 23:
-        window = [m.entries for m in of_kind(Kind.APP, member.ack(2, last)) if m.entries]
+        window = [m.entries for m in of_kind(Kind.APP, member.ack(2, index=last)) if m.entries]
         batches.append([len(batch) for batch in window])
         last = window[-1][-1].index
 
@@ -107,7 +107,7 @@ def test_the_limit_holds_during_a_partition():
     member.process_ready()
     assert member.core.uncommitted_size == 64
 
-    member.step(Kind.APP_RESP, 2, index=17)
+    member.step(Kind.APP_RESP, sender=2, index=17)
     handed_out = member.take_ready()
     assert len(handed_out.committed) == 16
     assert member.core.uncommitted_size == 64, "committed is not applied"
@@ -162,8 +162,8 @@ def test_a_full_window_and_a_peer_that_needs_compacted_entries():
     member.compact(3)
     assert member.progress(2).blocked
 
-    (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, 2))
-    (snapshot,) = member.receive(Kind.APP_RESP, 2, reject=True, index=probe.index, hint=1, log_term=1)
+    (probe,) = of_kind(Kind.APP, member.receive(Kind.HEARTBEAT_RESP, sender=2))
+    (snapshot,) = member.receive(Kind.APP_RESP, sender=2, reject=True, index=probe.index, hint=1, log_term=1)
     assert snapshot.kind == Kind.SNAP
     assert snapshot.snapshot == member.storage.snapshot()
     assert len(member.progress(2).inflights) == 0

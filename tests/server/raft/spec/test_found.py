@@ -34,13 +34,17 @@ def test_a_rejected_vote_reports_a_committed_change(pre_vote):
     # n2 does not know that the demotion is committed. n1 rejects it because of its shorter log.
     other.node.campaign()
     (request,) = other.process_ready()
-    (response,) = leader.receive(request.kind, 2, request.term, index=request.index, log_term=request.log_term)
+    (response,) = leader.receive(
+        request.kind, sender=2, term=request.term, index=request.index, log_term=request.log_term
+    )
     assert response.reject is True
     assert response.commit == 2
     assert response.log_term == 1
 
     # From the rejection, n2 learns that it is the only voter.
-    other.receive(response.kind, 1, response.term, reject=True, commit=response.commit, log_term=response.log_term)
+    other.receive(
+        response.kind, sender=1, term=response.term, reject=True, commit=response.commit, log_term=response.log_term
+    )
     assert other.role == FOLLOWER
     assert other.commit == 2
 
@@ -71,30 +75,30 @@ def test_a_vote_request_reports_a_committed_promotion(pre_vote, term):
 def test_a_commit_index_from_a_pre_vote_is_not_acknowledged_to_an_earlier_leader():
     """Figure 8 of the paper: entry 2 was committed in term 4, and n5, the leader of term 3, has another one there."""
     member = Member(1, (1, 2, 3, 4, 5), (1, 2, 2), term=3, commit=1)
-    member.receive(Kind.PRE_VOTE, 2, 5, index=2, log_term=2, commit=2, hint=2)
+    member.receive(Kind.PRE_VOTE, sender=2, term=5, index=2, log_term=2, commit=2, hint=2)
     assert member.commit == 2
-    assert not member.receive(Kind.APP, 5, 3, index=1, log_term=1, entries=entries(2, 3))
+    assert not member.receive(Kind.APP, sender=5, term=3, index=1, log_term=1, entries=entries(2, 3))
 
 
 def test_a_vote_request_reports_a_commit_index_while_a_snapshot_is_being_installed():
     member = Member(1, (1, 2, 3), (1,))
 
-    member.step(Kind.SNAP, 2, 1, snapshot=SnapshotMetadata(9, 1, ConfState((1, 2, 3))))
-    member.step(Kind.APP, 2, 1, index=9, log_term=1, entries=entries(10, 1, 1), commit=9)
-    member.receive(Kind.VOTE, 3, 2, index=10, log_term=1, commit=10, hint=1)
+    member.step(Kind.SNAP, sender=2, term=1, snapshot=SnapshotMetadata(9, 1, ConfState((1, 2, 3))))
+    member.step(Kind.APP, sender=2, term=1, index=9, log_term=1, entries=entries(10, 1, 1), commit=9)
+    member.receive(Kind.VOTE, sender=3, term=2, index=10, log_term=1, commit=10, hint=1)
     assert member.commit == 10
 
 
 def test_a_leader_takes_no_commit_index_from_a_vote_request():
     member = Member(1, (1, 2, 3), (1,)).win_election()
-    member.receive(Kind.PRE_VOTE, 2, 9, index=1, log_term=1, commit=1, hint=1)
+    member.receive(Kind.PRE_VOTE, sender=2, term=9, index=1, log_term=1, commit=1, hint=1)
     assert member.role == LEADER
     assert member.commit == 0
 
 
 def test_a_stranger_changes_neither_the_commit_index_nor_the_term_with_a_pre_vote():
     member = Member(1, (1, 2, 3), (1, 1))
-    member.receive(Kind.PRE_VOTE, 9, 9, index=1, log_term=1, commit=1, hint=1)
+    member.receive(Kind.PRE_VOTE, sender=9, term=9, index=1, log_term=1, commit=1, hint=1)
     assert member.term == 1
     assert member.commit == 0
 
@@ -114,10 +118,10 @@ def test_the_commit_index_of_a_different_log_is_not_taken_over():
     member.process_ready()
 
     # None of these refers to an entry that this member has, except the last.
-    member.receive(Kind.VOTE_RESP, 2, reject=True, commit=2, log_term=2)
-    member.receive(Kind.VOTE_RESP, 2, reject=True, commit=3, log_term=1)
-    member.receive(Kind.VOTE, 2, commit=2, hint=2)
-    member.receive(Kind.VOTE, 4, commit=2, hint=1)  # not a member
+    member.receive(Kind.VOTE_RESP, sender=2, reject=True, commit=2, log_term=2)
+    member.receive(Kind.VOTE_RESP, sender=2, reject=True, commit=3, log_term=1)
+    member.receive(Kind.VOTE, sender=2, commit=2, hint=2)
+    member.receive(Kind.VOTE, sender=4, commit=2, hint=1)  # not a member
 
     assert member.commit == 0
 
@@ -134,10 +138,10 @@ def test_a_snapshot_waits_for_changes_that_are_being_applied():
     ready = member.take_ready()
     assert added in ready.committed
 
-    member.step(Kind.SNAP, 2, 1, snapshot=mark)
+    member.step(Kind.SNAP, sender=2, term=1, snapshot=mark)
     member.finish_ready(ready)
     assert member.core.tracker.config.to_state() == ConfState((1, 2), (3,))
 
-    (response,) = of_kind(Kind.APP_RESP, member.receive(Kind.SNAP, 2, 1, snapshot=mark))
+    (response,) = of_kind(Kind.APP_RESP, member.receive(Kind.SNAP, sender=2, term=1, snapshot=mark))
     assert response.index == 9
     assert member.core.tracker.config.to_state() == ConfState((1, 2, 3))

@@ -24,7 +24,7 @@ def test_a_leader_without_a_quorum_steps_down(heard):
     member = Member(check_quorum=True).win_election()
     for _ in range(ELECTION_TICKS + 1):
         if heard:
-            member.receive(Kind.HEARTBEAT_RESP, 2)
+            member.receive(Kind.HEARTBEAT_RESP, sender=2)
         member.tick()
     assert (member.role is LEADER) is heard
 
@@ -35,7 +35,7 @@ def test_a_member_with_a_leader_does_not_vote():
     group.isolate(1)
 
     # n2 has heard from the leader within the election timeout.
-    group.tick(2, ELECTION_TICKS - 1)
+    group.tick(2, count=ELECTION_TICKS - 1)
     group.campaign(3)
     assert group[3].role == CANDIDATE
     assert group[2].term == 1
@@ -78,7 +78,7 @@ def test_a_member_with_a_later_term_makes_the_leader_step_down():
 
 def test_a_voter_votes_before_it_knows_that_it_is_a_member():
     group = Group(Member(1, (1, 2), check_quorum=True), Member(2, (1,), check_quorum=True))
-    group.tick(2, 2 * ELECTION_TICKS)
+    group.tick(2, count=2 * ELECTION_TICKS)
     group.campaign(1)
     assert group[1].role == LEADER
     assert group[2].role == FOLLOWER
@@ -157,15 +157,19 @@ def test_pre_vote_is_enabled_and_the_leader_stays():
 
 @pytest.mark.parametrize("better", [True, False])
 def test_after_forget_leader_a_member_votes(better):
-    member = Member(log=[1, 1], pre_vote=True, check_quorum=True).follow(2, 1)
-    assert member.receive(Kind.PRE_VOTE, 3, 2, log_term=1, index=2) == [], "a member with a leader ignores pre-votes"
+    member = Member(log=[1, 1], pre_vote=True, check_quorum=True).follow(leader=2, term=1)
+    assert member.receive(Kind.PRE_VOTE, sender=3, term=2, log_term=1, index=2) == [], (
+        "a member with a leader ignores pre-votes"
+    )
 
     member.node.forget_leader()
     assert member.role == FOLLOWER
     assert member.term == 1
     assert member.node.leader == 0
 
-    (response,) = of_kind(Kind.PRE_VOTE_RESP, member.receive(Kind.PRE_VOTE, 3, 2, log_term=1, index=2 if better else 1))
+    (response,) = of_kind(
+        Kind.PRE_VOTE_RESP, member.receive(Kind.PRE_VOTE, sender=3, term=2, log_term=1, index=2 if better else 1)
+    )
     assert response.reject is not better
 
 
@@ -186,31 +190,31 @@ def test_an_isolated_leader_steps_down():
     group.campaign(1)
 
     group.isolate(1)
-    group.tick(1, 2 * ELECTION_TICKS)
+    group.tick(1, count=2 * ELECTION_TICKS)
     assert group[1].role == FOLLOWER
     assert group[1].term == 1
     assert group[1].node.leader == 0
 
-    group.tick(2, ELECTION_TICKS)
-    group.tick(3, ELECTION_TICKS)
+    group.tick(2, count=ELECTION_TICKS)
+    group.tick(3, count=ELECTION_TICKS)
     group.campaign(2)
     assert group[2].role is LEADER
-    assert of_kind(Kind.HEARTBEAT_RESP, group[2].receive(Kind.HEARTBEAT, 1, 1)) == []
+    assert of_kind(Kind.HEARTBEAT_RESP, group[2].receive(Kind.HEARTBEAT, sender=1, term=1)) == []
 
 
 @pytest.mark.parametrize("kind", [Kind.VOTE, Kind.PRE_VOTE])
 @pytest.mark.parametrize("forced", [True, False])
 def test_a_leadership_transfer_ignores_the_lease(kind, forced):
-    member = Member(check_quorum=True).follow(2, 1)
-    responses = member.receive(kind, 3, 2, context=TRANSFER if forced else b"")
+    member = Member(check_quorum=True).follow(leader=2, term=1)
+    responses = member.receive(kind, sender=3, term=2, context=TRANSFER if forced else b"")
     assert [response.reject for response in responses] == ([False] if forced else [])
 
 
 def test_responses_of_a_removed_member_are_ignored():
     """etcd rejects responses from unknown members for the same reason."""
     member = Member(check_quorum=True).win_election()
-    member.receive(Kind.VOTE_RESP, 9, 7, reject=True)
-    member.receive(Kind.APP_RESP, 9, 7)
+    member.receive(Kind.VOTE_RESP, sender=9, term=7, reject=True)
+    member.receive(Kind.APP_RESP, sender=9, term=7)
     assert member.role == LEADER
     assert member.term == 1
 
@@ -221,6 +225,6 @@ def test_messages_for_others_or_without_a_term_are_ignored():
     message = of_kind(Kind.VOTE, Member(2).tick(ELECTION_TICKS))[0]
     message.to = 3
     member.node.step(message)
-    member.step(Kind.HEARTBEAT, 2, 0)
+    member.step(Kind.HEARTBEAT, sender=2, term=0)
     assert member.process_ready() == []
     assert member.node.leader == 0

@@ -150,7 +150,7 @@ def test_a_removed_leader_steps_down_or_stops_counting_itself(steps_down):
     member.change((REMOVE, 1))
     member.node.propose(b"bar")
     member.process_ready()
-    member.ack(2, 2)
+    member.ack(2, index=2)
     assert member.core.tracker.config.to_state() == ConfState((2, 3))
 
     if steps_down:
@@ -161,10 +161,10 @@ def test_a_removed_leader_steps_down_or_stops_counting_itself(steps_down):
     assert {m.to for m in of_kind(Kind.HEARTBEAT, member.tick())} == {2, 3}
     assert not member.node.propose(b"dropped")
 
-    member.ack(2, 3)
+    member.ack(2, index=3)
     assert member.applied_data() == [], "a removed leader must not count itself in the quorum"
 
-    member.ack(3, 3)
+    member.ack(3, index=3)
     assert member.applied_data() == [b"bar"]
 
 

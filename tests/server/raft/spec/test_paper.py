@@ -28,22 +28,22 @@ from tests.server.raft.spec.group import (
 
 @pytest.mark.parametrize("kind", [Kind.APP, Kind.HEARTBEAT, Kind.VOTE, Kind.APP_RESP, Kind.VOTE_RESP, Kind.SNAP])
 def test_5_1_terms_are_exchanged_and_the_smaller_one_is_updated(kind):
-    member = Member().follow(2, 1)
-    member.receive(kind, 3, 7)
+    member = Member().follow(leader=2, term=1)
+    member.receive(kind, sender=3, term=7)
     assert member.term == 7
 
 
 def test_5_1_the_current_term_never_goes_back():
-    member = Member().follow(2, 5)
+    member = Member().follow(leader=2, term=5)
     for kind in Kind:
-        member.receive(kind, 3, 4)
+        member.receive(kind, sender=3, term=4)
     assert member.term == 5
 
 
 def test_5_1_a_request_of_an_old_term_is_rejected():
     """Without pre-vote and check-quorum there is no response. With them the sender learns of the new term."""
-    assert Member().follow(2, 5).receive(Kind.APP, 3, 4, entries=entries(1, 4)) == []
-    (response,) = Member(check_quorum=True).follow(2, 5).receive(Kind.APP, 3, 4)
+    assert Member().follow(leader=2, term=5).receive(Kind.APP, sender=3, term=4, entries=entries(1, 4)) == []
+    (response,) = Member(check_quorum=True).follow(leader=2, term=5).receive(Kind.APP, sender=3, term=4)
     assert response.kind == Kind.APP_RESP
     assert response.term == 5
 
@@ -55,9 +55,9 @@ def test_5_2_a_follower_stays_one_while_it_hears_a_leader_or_candidate():
     member = Member()
     for term in range(1, 5):
         member.tick(ELECTION_TICKS - 1)
-        member.receive(Kind.HEARTBEAT, 2, term)
+        member.receive(Kind.HEARTBEAT, sender=2, term=term)
         member.tick(ELECTION_TICKS - 1)
-        member.receive(Kind.VOTE, 3, term + 1, index=9, log_term=9)
+        member.receive(Kind.VOTE, sender=3, term=term + 1, index=9, log_term=9)
 
     assert member.role == FOLLOWER
     assert member.core.vote == 3
@@ -68,15 +68,15 @@ def test_5_2_votes_of_a_majority_for_the_same_term_win():
     member.tick(2 * ELECTION_TICKS)
     assert member.term == 2
 
-    member.receive(Kind.VOTE_RESP, 2, 1)
-    member.receive(Kind.VOTE_RESP, 3, 1)
+    member.receive(Kind.VOTE_RESP, sender=2, term=1)
+    member.receive(Kind.VOTE_RESP, sender=3, term=1)
     assert member.role is CANDIDATE, "votes of an earlier term must not count"
 
-    member.receive(Kind.VOTE_RESP, 4)
-    member.receive(Kind.VOTE_RESP, 4)
+    member.receive(Kind.VOTE_RESP, sender=4)
+    member.receive(Kind.VOTE_RESP, sender=4)
     assert member.role is CANDIDATE, "a duplicate vote must not count"
 
-    member.receive(Kind.VOTE_RESP, 5)
+    member.receive(Kind.VOTE_RESP, sender=5)
     assert member.role is LEADER
 
 
@@ -94,7 +94,7 @@ def test_5_1_5_2_a_split_vote_ends_a_term_without_a_leader_and_begins_another():
     assert (LEADER in group.roles()) is False
     assert group.terms() == [1] * 4
 
-    group.tick(2, ELECTION_TICKS)
+    group.tick(2, count=ELECTION_TICKS)
     assert group[2].role == LEADER
     assert group[2].term == 2
 
@@ -136,8 +136,8 @@ def test_5_4_2_figure_8():
     assert group[1].term == 4
     assert group[1].terms == [1, 2, 4]
 
-    group[1].receive(Kind.APP_RESP, 2, index=2)
-    group[1].receive(Kind.APP_RESP, 3, index=2)
+    group[1].receive(Kind.APP_RESP, sender=2, index=2)
+    group[1].receive(Kind.APP_RESP, sender=3, index=2)
     assert group[1].commit == 0, "(c): [1,2] is on three of five"
 
     # n5 takes over with its entry of term 3.
@@ -157,9 +157,9 @@ def test_5_5_requests_can_be_repeated():
     member = Member(log=[1])
     batch = {"index": 1, "log_term": 1, "entries": entries(2, 2, 2)}
 
-    first = member.receive(Kind.APP, 2, 2, **batch)
-    member.receive(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
-    assert member.receive(Kind.APP, 2, 2, **batch) == first
+    first = member.receive(Kind.APP, sender=2, term=2, **batch)
+    member.receive(Kind.APP, sender=2, term=2, index=3, log_term=2, entries=entries(4, 2))
+    assert member.receive(Kind.APP, sender=2, term=2, **batch) == first
     assert member.terms == [1, 2, 2, 2]
 
 

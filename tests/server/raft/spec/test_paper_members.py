@@ -45,5 +45,5 @@ def test_7_the_last_entry_in_a_snapshot_still_passes_the_check():
     member = Member(log=[1, 1, 2], commit=3)
     member.process_ready()
     member.compact(3)
-    (response,) = member.receive(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
+    (response,) = member.receive(Kind.APP, sender=2, term=2, index=3, log_term=2, entries=entries(4, 2))
     assert not response.reject

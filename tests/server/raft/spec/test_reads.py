@@ -43,10 +43,10 @@ def test_a_learner_confirms_nothing():
 
     member.node.read_index(b"t")
     heartbeats = of_kind(Kind.HEARTBEAT, member.process_ready())
-    member.receive(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, sender=3, context=heartbeats[0].context)
     assert member.reads == []
 
-    member.receive(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, sender=2, context=heartbeats[0].context)
     assert member.reads == [ReadState(b"t", 1)]
 
 
@@ -56,7 +56,7 @@ def test_a_new_leader_answers_after_its_first_commit(voters):
     member.node.campaign()
     member.finish_ready(member.take_ready())
     if len(voters) > 1:
-        member.step(Kind.VOTE_RESP, 2)
+        member.step(Kind.VOTE_RESP, sender=2)
 
     assert member.role is LEADER
 
@@ -72,7 +72,7 @@ def test_a_new_leader_answers_after_its_first_commit(voters):
     if len(voters) > 1:
         heartbeats = of_kind(Kind.HEARTBEAT, member.ack(2))
         assert {m.to for m in heartbeats} == {2, 3}
-        member.receive(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
+        member.receive(Kind.HEARTBEAT_RESP, sender=2, context=heartbeats[0].context)
 
     assert member.reads == [ReadState(b"early", 4)]
     assert member.node.local_read_index() == (4 if len(voters) == 1 else -1)
@@ -102,7 +102,7 @@ def test_simultaneous_reads_share_a_round():
     heartbeats = of_kind(Kind.HEARTBEAT, member.process_ready())
     assert len(heartbeats) == 2
 
-    member.receive(Kind.HEARTBEAT_RESP, 3, context=heartbeats[0].context)
+    member.receive(Kind.HEARTBEAT_RESP, sender=3, context=heartbeats[0].context)
     assert [state.token for state in member.reads] == [b"0", b"1", b"2", b"3", b"4"]
 
 
@@ -114,7 +114,7 @@ def test_a_response_confirms_all_earlier_rounds():
     for number in range(3):
         member.node.read_index(b"%d" % number)
         contexts.append(of_kind(Kind.HEARTBEAT, member.process_ready())[0].context)
-    member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
+    member.receive(Kind.HEARTBEAT_RESP, sender=2, context=contexts[1])
 
     assert [state.token for state in member.reads] == [b"0", b"1"]
     assert {m.context for m in of_kind(Kind.HEARTBEAT, member.tick())} == {contexts[2]}, (
@@ -158,7 +158,7 @@ def test_an_unknown_round_number_confirms_nothing():
     member.ack(2)
     member.node.read_index(b"t")
     member.process_ready()
-    member.receive(Kind.HEARTBEAT_RESP, 2, context=(7).to_bytes(8, "little"))
+    member.receive(Kind.HEARTBEAT_RESP, sender=2, context=(7).to_bytes(8, "little"))
     assert member.reads == []
 
 
@@ -173,9 +173,9 @@ def test_a_delayed_response_does_not_override_a_later_one():
         member.node.read_index(token)
         contexts.append(of_kind(Kind.HEARTBEAT, member.process_ready())[0].context)
 
-    member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[1])
-    member.receive(Kind.HEARTBEAT_RESP, 2, context=contexts[0])
-    member.receive(Kind.HEARTBEAT_RESP, 3, context=contexts[1])
+    member.receive(Kind.HEARTBEAT_RESP, sender=2, context=contexts[1])
+    member.receive(Kind.HEARTBEAT_RESP, sender=2, context=contexts[0])
+    member.receive(Kind.HEARTBEAT_RESP, sender=3, context=contexts[1])
     assert [state.token for state in member.reads] == [b"1", b"2"]
 
 
@@ -193,8 +193,8 @@ def test_rounds_are_numbered_across_terms():
 
 
 def test_a_former_leader_forwards_reads():
-    member = Member(1).follow(2, 2)
-    (passed,) = member.receive(Kind.READ_INDEX, 3, 0, context=b"t")
+    member = Member(1).follow(leader=2, term=2)
+    (passed,) = member.receive(Kind.READ_INDEX, sender=3, term=0, context=b"t")
     assert passed.kind == Kind.READ_INDEX
     assert passed.to == 2
     assert passed.sender == 3
@@ -208,7 +208,7 @@ def test_the_response_goes_to_the_reader():
 
     member.node.step(Message(Kind.READ_INDEX, 1, 3, context=b"t"))
     context = of_kind(Kind.HEARTBEAT, member.process_ready())[0].context
-    (response,) = of_kind(Kind.READ_INDEX_RESP, member.receive(Kind.HEARTBEAT_RESP, 2, context=context))
+    (response,) = of_kind(Kind.READ_INDEX_RESP, member.receive(Kind.HEARTBEAT_RESP, sender=2, context=context))
 
     assert response.to == 3
     assert response.index == 1

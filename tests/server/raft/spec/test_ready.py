@@ -20,18 +20,18 @@ def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
     member = Member(log=[1, 1], term=1)
 
     if what == "entries":
-        member.step(Kind.APP, 2, 1, index=2, log_term=1, entries=entries(3, 1))
+        member.step(Kind.APP, sender=2, term=1, index=2, log_term=1, entries=entries(3, 1))
     elif what == "term":
-        member.step(Kind.VOTE, 2, 2)
+        member.step(Kind.VOTE, sender=2, term=2)
     elif what == "vote":
-        member.step(Kind.VOTE, 2, 1, index=2, log_term=1)
+        member.step(Kind.VOTE, sender=2, term=1, index=2, log_term=1)
     elif what == "commit":
-        member.follow(2, 1).step(Kind.HEARTBEAT, 2, commit=1)
+        member.follow(leader=2, term=1).step(Kind.HEARTBEAT, sender=2, commit=1)
     elif what == "leader":
-        member.step(Kind.HEARTBEAT, 2)
+        member.step(Kind.HEARTBEAT, sender=2)
         assert member.core.leader == 2
     else:
-        member.step(Kind.VOTE, 2, 1)
+        member.step(Kind.VOTE, sender=2, term=1)
 
     ready = member.take_ready()
     assert ready.must_sync is must_sync
@@ -73,11 +73,11 @@ def test_a_restart_continues_after_the_applied_entries():
 
 
 def test_entries_are_replaced_while_they_are_written():
-    member = Member().follow(2, 2)
-    member.step(Kind.APP, 2, 2, entries=entries(1, 2, 2))
+    member = Member().follow(leader=2, term=2)
+    member.step(Kind.APP, sender=2, term=2, entries=entries(1, 2, 2))
     writing = member.take_ready()
 
-    member.step(Kind.APP, 3, 3, entries=entries(1, 3, 3))
+    member.step(Kind.APP, sender=3, term=3, entries=entries(1, 3, 3))
     member.finish_ready(writing)
     assert member.core.log.stable_index == 0
     assert [entry.term for entry in member.take_ready().entries] == [3, 3]
@@ -103,8 +103,8 @@ def test_some_messages_are_sent_after_the_sync():
     assert [m.kind for m in member.take_ready().messages_after_sync] == [Kind.VOTE] * 2
 
     follower = Member(2)
-    follower.step(Kind.APP, 1, 1, entries=entries(1, 1))
-    follower.step(Kind.HEARTBEAT, 1, 1)
+    follower.step(Kind.APP, sender=1, term=1, entries=entries(1, 1))
+    follower.step(Kind.HEARTBEAT, sender=1, term=1)
     ready = follower.take_ready()
     assert [m.kind for m in ready.messages] == [Kind.HEARTBEAT_RESP]
     assert [m.kind for m in ready.messages_after_sync] == [Kind.APP_RESP]
@@ -126,7 +126,7 @@ def test_a_slow_disk_does_not_delay_heartbeats():
     )
     assert member.node.take_messages() == []
 
-    member.step(Kind.VOTE, 2, 9)
+    member.step(Kind.VOTE, sender=2, term=9)
     assert member.node.take_messages() == [], "a vote is sent after the sync"
 
     member.finish_ready(writing)
@@ -139,7 +139,7 @@ def test_an_idle_member_has_no_ready():
         member.ack(peer)
     member.tick()
     for peer in (2, 3):
-        member.receive(Kind.HEARTBEAT_RESP, peer)
+        member.receive(Kind.HEARTBEAT_RESP, sender=peer)
 
     assert not member.node.has_ready()
 
@@ -147,7 +147,7 @@ def test_an_idle_member_has_no_ready():
 def test_committed_entries_are_handed_out_after_the_sync():
     """Otherwise the backend could be ahead of the log after a crash."""
     member = Member(2)
-    member.step(Kind.APP, 1, 1, entries=entries(1, 1, data=b"x"), commit=1)
+    member.step(Kind.APP, sender=1, term=1, entries=entries(1, 1, data=b"x"), commit=1)
     ready = member.take_ready()
     assert member.commit == 1
     assert ready.committed == []

@@ -59,7 +59,7 @@ def test_the_leader_counts_itself_when_its_disk_has_the_entry():
     writing = member.take_ready()
     assert member.commit == 1
 
-    member.step(Kind.APP_RESP, 2, index=2)
+    member.step(Kind.APP_RESP, sender=2, index=2)
     assert member.commit == 1, "one of three has it durably"
 
     member.finish_ready(writing)
@@ -80,7 +80,7 @@ def test_inherited_entries_are_committed_with_the_first_entry_of_the_term(log):
 def test_a_follower_commits_what_it_has(count, commit):
     member = Member()
     batch = entries(1, *[1] * count, data=b"x")
-    member.receive(Kind.APP, 2, 1, entries=batch, commit=commit)
+    member.receive(Kind.APP, sender=2, term=1, entries=batch, commit=commit)
     assert member.applied == batch[: min(count, commit)]
 
 
@@ -96,7 +96,7 @@ def test_a_follower_commits_what_it_has(count, commit):
 )
 def test_a_follower_checks_the_entry_before(term, index, answer):
     member = Member(log=[1, 2], commit=1)
-    (got,) = member.receive(Kind.APP, 2, 2, index=index, log_term=term)
+    (got,) = member.receive(Kind.APP, sender=2, term=2, index=index, log_term=term)
     assert (got.reject, got.index, got.hint, got.log_term) == answer
 
 
@@ -111,7 +111,7 @@ def test_a_follower_checks_the_entry_before(term, index, answer):
 )
 def test_a_follower_appends_entries(index, term, terms, log, unstable):
     member = Member(log=[1, 2])
-    member.step(Kind.APP, 2, 4, index=index, log_term=term, entries=entries(index + 1, *terms))
+    member.step(Kind.APP, sender=2, term=4, index=index, log_term=term, entries=entries(index + 1, *terms))
     assert member.terms == log
     assert [entry.term for entry in member.take_ready().entries] == unstable
 
@@ -155,7 +155,7 @@ def test_the_diverged_logs_of_figure_7_converge(log):
 def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, committed, rejected):
     member = Member(log=[1, 2])
     (response,) = member.receive(
-        Kind.APP, 2, 2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
+        Kind.APP, sender=2, term=2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
     )
 
     assert member.core.log.last_index == last
@@ -232,7 +232,7 @@ def test_old_entries_are_not_committed_by_counting():
     member = Member(log=[1, 2], term=2).win_election()
     assert member.terms == [1, 2, 3]
     for index, commit in ((1, 0), (2, 0), (3, 3)):
-        member.ack(2, index)
+        member.ack(2, index=index)
         assert member.commit == commit
 
 
@@ -272,7 +272,7 @@ def test_proposals_that_are_dropped(case):
         member.node.campaign()
         assert member.role is CANDIDATE
     elif case == "follower":
-        member.follow(2, 1)
+        member.follow(leader=2, term=1)
 
     assert not member.node.propose(b"x")
 
@@ -281,6 +281,6 @@ def test_proposals_that_are_dropped(case):
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_second_leader_in_a_term_stops_the_member(kind, leads):
     """Any state that it could continue from would contradict one of the leaders."""
-    member = Member().win_election() if leads else Member().follow(3, 1)
+    member = Member().win_election() if leads else Member().follow(leader=3, term=1)
     with pytest.raises(InvariantBroken, match="two leaders"):
-        member.receive(kind, 2, 1)
+        member.receive(kind, sender=2, term=1)

@@ -30,7 +30,7 @@ def leader_sending_snapshot():
     """Return n1 after it has sent n2 its snapshot at index 11."""
     member = leader()
     member.progress(2).next = 11
-    (snap,) = member.receive(Kind.APP_RESP, 2, reject=True, index=10, hint=0)
+    (snap,) = member.receive(Kind.APP_RESP, sender=2, reject=True, index=10, hint=0)
     assert snap.kind == Kind.SNAP
     assert snap.to == 2
     assert snap.snapshot == SnapshotMetadata(11, 11, ConfState((1, 2)))
@@ -52,16 +52,16 @@ def test_an_unavailable_snapshot_is_requested_again(monkeypatch):
         raise SnapshotUnavailable
 
     monkeypatch.setattr(member.storage, "snapshot", unavailable)
-    assert member.receive(Kind.APP_RESP, 2, reject=True, index=10, hint=0) == []
+    assert member.receive(Kind.APP_RESP, sender=2, reject=True, index=10, hint=0) == []
 
     monkeypatch.undo()
-    assert [m.kind for m in member.receive(Kind.HEARTBEAT_RESP, 2)] == [Kind.SNAP]
+    assert [m.kind for m in member.receive(Kind.HEARTBEAT_RESP, sender=2)] == [Kind.SNAP]
 
 
 def test_nothing_is_sent_during_a_snapshot():
     member = leader_sending_snapshot()
     assert member.propose() == []
-    assert member.receive(Kind.HEARTBEAT_RESP, 2) == []
+    assert member.receive(Kind.HEARTBEAT_RESP, sender=2) == []
 
 
 @pytest.mark.parametrize(("ok", "next_index"), [(False, 1), (True, 12)])
@@ -77,12 +77,12 @@ def test_a_reported_snapshot_leads_to_a_probe(ok, next_index):
     member.node.report_snapshot(2, ok=False)
     assert peer.next == next_index, "a second report must have no effect"
     assert member.propose() == []
-    assert len(member.receive(Kind.HEARTBEAT_RESP, 2)) == 1
+    assert len(member.receive(Kind.HEARTBEAT_RESP, sender=2)) == 1
 
 
 def test_a_response_ends_the_wait():
     member = leader_sending_snapshot()
-    sent = of_kind(Kind.APP, member.ack(2, 11))
+    sent = of_kind(Kind.APP, member.ack(2, index=11))
     peer = member.progress(2)
 
     assert peer.state == ProgressState.REPLICATE
@@ -102,10 +102,10 @@ def test_an_older_snapshot_is_sufficient_if_no_entry_after_it_is_missing():
     member.progress(2).snapshot(15)
 
     # The peer is being sent the snapshot at 15, and acknowledges older ones.
-    member.ack(2, 10)
+    member.ack(2, index=10)
     assert member.progress(2).state is ProgressState.SNAPSHOT, "the log begins with 12"
 
-    member.ack(2, 12)
+    member.ack(2, index=12)
     assert member.progress(2).state == ProgressState.REPLICATE
     assert member.progress(2).match == 12
 
@@ -123,7 +123,7 @@ MARK = SnapshotMetadata(11, 11, ConfState((1, 2, 3)))
 
 def test_a_snapshot_replaces_the_log():
     member = Member(2, log=[1, 1], voters=(1, 2))
-    member.step(Kind.SNAP, 1, 11, snapshot=MARK)
+    member.step(Kind.SNAP, sender=1, term=11, snapshot=MARK)
     log = member.core.log
     assert log.last_index == 11
     assert log.last_term == 11
@@ -137,7 +137,7 @@ def test_a_snapshot_replaces_the_log():
     member.process_ready()
     assert member.storage.snapshot() == MARK
 
-    (response,) = member.receive(Kind.SNAP, 1, snapshot=MARK)
+    (response,) = member.receive(Kind.SNAP, sender=1, snapshot=MARK)
     assert (response.kind, response.index, member.node.has_ready()) == (Kind.APP_RESP, 11, False), (
         "a duplicate is only acknowledged"
     )
@@ -156,7 +156,7 @@ def test_a_snapshot_replaces_the_log():
 @pytest.mark.parametrize("learner", [False, True])
 def test_a_snapshot_contains_the_membership(conf, learner):
     member = Member(2, voters=(1, 3) if learner else (1, 2, 3), learners=(2,) if learner else ())
-    (response,) = member.receive(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(11, 11, conf))
+    (response,) = member.receive(Kind.SNAP, sender=1, term=11, snapshot=SnapshotMetadata(11, 11, conf))
     assert response.index == 11
     assert member.core.tracker.config.to_state() == conf
     assert sorted(member.core.tracker.progress) == sorted({*conf.voters, *conf.learners})
@@ -165,13 +165,13 @@ def test_a_snapshot_contains_the_membership(conf, learner):
 
 def test_an_unneeded_snapshot_is_ignored():
     member = Member(2, log=[1, 1, 1], commit=2)
-    (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(1, 1, ConfState((1, 2, 3))))
+    (response,) = member.receive(Kind.SNAP, sender=1, term=1, snapshot=SnapshotMetadata(1, 1, ConfState((1, 2, 3))))
     assert response.index == 2
     assert member.commit == 2
     assert member.terms == [1, 1, 1]
 
     # The log has the last entry of this snapshot, so it only advances the commit index.
-    (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(3, 1, ConfState((1, 2, 3))))
+    (response,) = member.receive(Kind.SNAP, sender=1, term=1, snapshot=SnapshotMetadata(3, 1, ConfState((1, 2, 3))))
     assert response.index == 3
     assert member.commit == 3
     assert member.terms == [1, 1, 1]
@@ -180,14 +180,14 @@ def test_an_unneeded_snapshot_is_ignored():
 
 def test_a_snapshot_without_this_member_is_ignored():
     member = Member(2, log=[1])
-    (response,) = member.receive(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))
+    (response,) = member.receive(Kind.SNAP, sender=1, term=1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))
     assert response.index == 0
     assert member.terms == [1]
 
 
 def test_the_sender_of_a_snapshot_is_the_leader():
     member = Member(2)
-    member.receive(Kind.SNAP, 1, 11, snapshot=MARK)
+    member.receive(Kind.SNAP, sender=1, term=11, snapshot=MARK)
     assert member.node.leader == 1
     assert member.term == 11
     assert member.role == FOLLOWER
@@ -216,8 +216,8 @@ def test_a_slow_follower_catches_up_by_a_snapshot():
 
 def test_nothing_is_applied_before_a_snapshot_is_installed():
     member = Member(2, log=[1], commit=1)
-    member.step(Kind.SNAP, 1, 11, snapshot=MARK)
-    member.step(Kind.APP, 1, index=11, log_term=11, entries=entries(12, 11), commit=12)
+    member.step(Kind.SNAP, sender=1, term=11, snapshot=MARK)
+    member.step(Kind.APP, sender=1, index=11, log_term=11, entries=entries(12, 11), commit=12)
     ready = member.take_ready()
     assert ready.snapshot == MARK
     assert [entry.index for entry in ready.entries] == [12]
@@ -246,9 +246,9 @@ def test_two_snapshots_in_short_succession():
     member = Member(2)
     newer = SnapshotMetadata(20, 11, MARK.conf)
 
-    member.step(Kind.SNAP, 1, 11, snapshot=MARK)
+    member.step(Kind.SNAP, sender=1, term=11, snapshot=MARK)
     first = member.take_ready()
-    member.step(Kind.SNAP, 1, 11, snapshot=newer)
+    member.step(Kind.SNAP, sender=1, term=11, snapshot=newer)
     member.finish_ready(first)
     assert member.core.log.applied == 11
     assert member.core.promotable is False

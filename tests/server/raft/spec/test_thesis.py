@@ -36,7 +36,7 @@ LEARN = ChangeKind.ADD_LEARNER
 def test_3_8_term_and_vote_are_durable_before_the_answer():
     """Otherwise a member could vote twice in a term."""
     member = Member()
-    member.step(Kind.VOTE, 2, 1)
+    member.step(Kind.VOTE, sender=2, term=1)
     ready = member.take_ready()
     assert ready.hard_state == HardState(1, 2, 0)
     assert ready.must_sync is True
@@ -44,11 +44,13 @@ def test_3_8_term_and_vote_are_durable_before_the_answer():
 
     # The member restarts without having written that Ready.
     member.start()
-    assert member.receive(Kind.VOTE, 3, 1)[0].reject is False, "a vote that was never synced or sent is not binding"
+    assert member.receive(Kind.VOTE, sender=3, term=1)[0].reject is False, (
+        "a vote that was never synced or sent is not binding"
+    )
 
     # The vote for n3 was written, so it survives the next restart.
     member.start()
-    assert member.receive(Kind.VOTE, 2, 1)[0].reject
+    assert member.receive(Kind.VOTE, sender=2, term=1)[0].reject
 
 
 @pytest.mark.parametrize("commit", [0, 2])
@@ -71,7 +73,7 @@ def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
     """Entries that the member had acknowledged are gone. It detects that a committed entry is missing and stops."""
     member = Member()
     with pytest.raises(InvariantBroken, match="missing"):
-        member.receive(Kind.HEARTBEAT, 2, 1, commit=5)
+        member.receive(Kind.HEARTBEAT, sender=2, term=1, commit=5)
 
 
 # 4 Membership changes
@@ -87,8 +89,8 @@ def test_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term():
 def test_4_1_members_accept_messages_from_outside_their_configuration():
     """A new member has no configuration, and the vote of a candidate outside the configuration may be needed."""
     new = Member(4, voters=())
-    assert not new.receive(Kind.APP, 1, 1, entries=entries(1, 1))[0].reject
-    assert not Member().receive(Kind.VOTE, 9, 1)[0].reject
+    assert not new.receive(Kind.APP, sender=1, term=1, entries=entries(1, 1))[0].reject
+    assert not Member().receive(Kind.VOTE, sender=9, term=1)[0].reject
 
 
 def test_4_2_1_a_learner_does_not_count_until_it_has_caught_up():
@@ -124,7 +126,7 @@ def test_4_2_2_a_removed_leader_leaves_when_its_removal_is_committed(option):
 
 def test_4_2_3_a_leader_ignores_disruptive_vote_requests():
     member = Member(check_quorum=True).win_election()
-    assert member.receive(Kind.VOTE, 3, 9, index=9, log_term=9) == []
+    assert member.receive(Kind.VOTE, sender=3, term=9, index=9, log_term=9) == []
     assert member.role is LEADER
 
 
@@ -163,16 +165,16 @@ def test_6_4_a_majority_confirms_that_no_later_leader_is_there():
 
 
 def test_9_6_a_pre_vote_needs_an_up_to_date_log_and_no_active_leader():
-    heard = Member(check_quorum=True).follow(2, 1)
-    assert heard.receive(Kind.PRE_VOTE, 3, 2) == []
+    heard = Member(check_quorum=True).follow(leader=2, term=1)
+    assert heard.receive(Kind.PRE_VOTE, sender=3, term=2) == []
     for log, reject in (([], False), ([1], True)):
-        assert Member(log=log, term=1).receive(Kind.PRE_VOTE, 3, 2)[0].reject is reject
+        assert Member(log=log, term=1).receive(Kind.PRE_VOTE, sender=3, term=2)[0].reject is reject
 
 
 def test_9_6_a_response_to_an_earlier_pre_vote_does_not_count():
     member = Member(pre_vote=True, term=3)
     member.tick(ELECTION_TICKS)
-    member.receive(Kind.PRE_VOTE_RESP, 2, 3)
+    member.receive(Kind.PRE_VOTE_RESP, sender=2, term=3)
     assert member.role is PRE_CANDIDATE
-    member.receive(Kind.PRE_VOTE_RESP, 2, 4)
+    member.receive(Kind.PRE_VOTE_RESP, sender=2, term=4)
     assert member.role is CANDIDATE

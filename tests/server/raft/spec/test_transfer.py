@@ -58,7 +58,7 @@ def test_a_transfer_to_a_failed_member_times_out():
     group[1].node.transfer_leadership(3)
     assert not group.propose(1)
 
-    group.tick(1, ELECTION_TICKS - 1)
+    group.tick(1, count=ELECTION_TICKS - 1)
     assert group[1].core.transferee == 3
     assert group.propose(1) is False
 
@@ -106,6 +106,6 @@ def test_a_second_transfer_replaces_the_first_unless_it_has_the_same_target():
 
 def test_a_member_without_configuration_does_not_campaign():
     member = Member(1, voters=(2, 3, 4))
-    member.receive(Kind.TIMEOUT_NOW, 2, 1)
+    member.receive(Kind.TIMEOUT_NOW, sender=2, term=1)
     assert member.role == FOLLOWER
     assert member.term == 1
