@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, closing, suppress
 
 from coord.server.peers.codec import decode_message
 from coord.server.raft.messages import Kind
+from tests.server.waiting import run_loop
 
 
 class Listener:
@@ -34,7 +35,12 @@ class Listener:
 
 @asynccontextmanager
 async def listener() -> AsyncIterator[Listener]:
+    """Provide a listener on a free port."""
     peer = Listener()
     with closing(await asyncio.start_server(peer.serve, "127.0.0.1", 0)) as server:
         peer.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         yield peer
+
+        # asyncio leaks a connection that it has accepted but not yet set up when the server closes.
+        asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
+        await run_loop()
