@@ -9,7 +9,7 @@ import pytest
 
 from coord._wire import rpc_pb2
 from coord.server.runtime.steps import finish
-from tests.conformance.protocol.test_random_histories import answer_of_machine, answer_of_server
+from tests.conformance.protocol.comparable_responses import answer_of_machine, answer_of_server
 from tests.conformance.random_requests import Requests
 from tests.conformance.wire import WatchStream, Wire
 from tests.conftest import make_server
