@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Callable, Iterator
 
@@ -156,12 +155,10 @@ def test_observers_report_the_leader(client, seen):
     assert [each for each in seen if isinstance(each, LeaderChanged)] == [LeaderChanged("a", leader.term)]
 
 
-def test_asyncio_emits_the_same_events(seen):
-    async def main() -> None:
-        async with coord.aio.connect("memory://") as client, client.lock("a"):
-            await client.put("k", "v")
+async def test_asyncio_emits_the_same_events(seen):
+    async with coord.aio.connect("memory://") as client, client.lock("a"):
+        await client.put("k", "v")
 
-    asyncio.run(main())
     assert ownership(seen) == [("acquired", "lock", "a"), ("released", "lock", "a", "released")]
     assert "Put" in {each.method for each in seen if isinstance(each, CallEnded)}
 

@@ -34,25 +34,24 @@ def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
     assert [box.wait(0), box.wait(0)] == [True, False]
 
 
-def test_async_mailbox_wait_returns_whether_there_was_a_post() -> None:
-    async def main() -> list[bool]:
-        box = AsyncMailbox()
-        box.post()
-        box.post()
-        return [await box.wait(0), await box.wait(0), await box.wait(0.01)]
-
-    assert asyncio.run(main()) == [True, False, False]
+async def test_async_mailbox_wait_returns_whether_there_was_a_post() -> None:
+    box = AsyncMailbox()
+    box.post()
+    box.post()
+    assert [await box.wait(0), await box.wait(0), await box.wait(0.01)] == [True, False, False]
 
 
-def test_acquire_lock_respects_its_time_limit() -> None:
+async def test_acquire_lock_respects_its_time_limit() -> None:
     lock = mutex()
     assert [acquire_lock(lock), acquire_lock(lock, 0), acquire_lock(lock, 0.01)] == [True, False, False]
 
-    async def main() -> list[bool]:
-        lock = async_mutex()
-        return [await async_acquire_lock(lock), await async_acquire_lock(lock, 0), await async_acquire_lock(lock, 0.01)]
-
-    assert asyncio.run(main()) == [True, False, False]
+    async_lock = async_mutex()
+    results = [
+        await async_acquire_lock(async_lock),
+        await async_acquire_lock(async_lock, 0),
+        await async_acquire_lock(async_lock, 0.01),
+    ]
+    assert results == [True, False, False]
 
 
 def test_join_respects_its_time_limit() -> None:
@@ -64,18 +63,17 @@ def test_join_respects_its_time_limit() -> None:
     assert join(thread)
 
 
-def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_without_limit() -> None:
-    async def main() -> bool:
-        lock = async_mutex()
-        await lock.acquire()
-        other = asyncio.create_task(lock.acquire())
-        await asyncio.sleep(0)
-        lock.release()  # `other` was woken and runs later
-        acquired = await async_acquire_lock(lock, 0.01)
-        await other
-        return acquired
+@pytest.mark.timeout(20)
+async def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_without_limit() -> None:
+    lock = async_mutex()
+    await lock.acquire()
+    other = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(0)
 
-    assert asyncio.run(asyncio.wait_for(main(), 20)) is False
+    lock.release()  # `other` was woken and runs later
+    acquired = await async_acquire_lock(lock, 0.01)
+    await other
+    assert acquired is False
 
 
 @pytest.mark.linux

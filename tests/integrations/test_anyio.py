@@ -34,7 +34,7 @@ async def let_the_loop_run() -> None:
 
 @pytest.mark.parametrize("run", [in_a_lock, in_a_periodic_job])
 @pytest.mark.parametrize("also_by_asyncio", [False, True])
-def test_waiting_for_a_thread_does_not_spin(
+async def test_waiting_for_a_thread_does_not_spin(
     run: Callable[..., Awaitable[None]], also_by_asyncio: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coord.recipes.scheduling.every.exit_on_sigterm", lambda: None)
@@ -48,37 +48,34 @@ def test_waiting_for_a_thread_does_not_spin(
     async def work(held: coord.aio.Guard) -> None:
         await held.to_thread(block)
 
-    async def main() -> None:
-        scope = anyio.CancelScope()
+    scope = anyio.CancelScope()
 
-        async def run_in_scope() -> None:
-            with scope:
-                await run(client, work)
+    async def run_in_scope() -> None:
+        with scope:
+            await run(client, work)
 
-        async with coord.aio.connect("memory://") as client:
-            task = asyncio.create_task(run_in_scope())
-            await asyncio.to_thread(started.wait, PATIENCE)
-            scope.cancel()
+    async with coord.aio.connect("memory://") as client:
+        task = asyncio.create_task(run_in_scope())
+        await asyncio.to_thread(started.wait, PATIENCE)
+        scope.cancel()
+        await let_the_loop_run()
+        if also_by_asyncio:
+            task.cancel()
             await let_the_loop_run()
-            if also_by_asyncio:
-                task.cancel()
-                await let_the_loop_run()
 
-            cancellations = task.cancelling()
-            was_locked = await client.lock("a").locked()
-            finish.set()
-            await asyncio.wait([task])
+        cancellations = task.cancelling()
+        was_locked = await client.lock("a").locked()
+        finish.set()
+        await asyncio.wait([task])
 
-            assert cancellations < 5
-            assert was_locked
-            assert task.cancelled() == also_by_asyncio
-            assert scope.cancelled_caught != also_by_asyncio
-            assert not await client.lock("a").locked()
-
-    asyncio.run(main())
+        assert cancellations < 5
+        assert was_locked
+        assert task.cancelled() == also_by_asyncio
+        assert scope.cancelled_caught != also_by_asyncio
+        assert not await client.lock("a").locked()
 
 
-def test_closing_in_a_cancelled_scope_waits_for_a_running_job() -> None:
+async def test_closing_in_a_cancelled_scope_waits_for_a_running_job() -> None:
     """Otherwise the client revokes the job's lease, and another process starts a run beside it."""
     started = threading.Event()
     finish = threading.Event()
@@ -92,23 +89,21 @@ def test_closing_in_a_cancelled_scope_waits_for_a_running_job() -> None:
     async def job(held: coord.aio.Guard) -> None:
         await held.to_thread(block, held)
 
-    async def main() -> None:
-        scope = anyio.CancelScope()
+    scope = anyio.CancelScope()
 
-        async def serve() -> None:
-            with scope:
-                async with coord.aio.connect("memory://") as client:
-                    client.every(1, name="job", guard="held").start(job)
-                    await anyio.sleep_forever()
+    async def serve() -> None:
+        with scope:
+            async with coord.aio.connect("memory://") as client:
+                client.every(1, name="job", guard="held").start(job)
+                await anyio.sleep_forever()
 
-        task = asyncio.create_task(serve())
-        await asyncio.to_thread(started.wait, PATIENCE)
-        scope.cancel()
-        await asyncio.wait([task], timeout=0.3)  # time in which a faulty close revokes the lease
+    task = asyncio.create_task(serve())
+    await asyncio.to_thread(started.wait, PATIENCE)
+    scope.cancel()
+    await asyncio.wait([task], timeout=0.3)  # time in which a faulty close revokes the lease
 
-        finish.set()
-        await task
-        assert scope.cancelled_caught
+    finish.set()
+    await task
+    assert scope.cancelled_caught
 
-    asyncio.run(main())
     assert lost == [False]

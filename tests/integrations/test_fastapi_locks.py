@@ -70,7 +70,7 @@ def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
 
 
 @pytest.mark.parametrize("path", ["/endpoint", "/stream"])
-def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, path):
+async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, path):
     bound = Coord()
     app = FastAPI(lifespan=bound.lifespan, dependencies=[Depends(bound.lock("report"))])
     started = threading.Event()
@@ -92,56 +92,51 @@ def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, 
 
         return StreamingResponse(body())
 
-    async def main() -> None:
-        async with bound.lifespan(app):
-            request = asyncio.create_task(get(app, path, sent.append))
-            await asyncio.to_thread(started.wait, PATIENCE)
-            request.cancel()
-            await asyncio.wait([request])
-            assert request.cancelled()
-            sent.clear()
-            asyncio.get_running_loop().call_later(0.2, finish.set)  # during the shutdown
-        assert held_at_end == [True]
-        assert sent == []
+    async with bound.lifespan(app):
+        request = asyncio.create_task(get(app, path, sent.append))
+        await asyncio.to_thread(started.wait, PATIENCE)
+        request.cancel()
+        await asyncio.wait([request])
+        assert request.cancelled()
+        sent.clear()
+        asyncio.get_running_loop().call_later(0.2, finish.set)  # during the shutdown
+    assert held_at_end == [True]
+    assert sent == []
 
-    asyncio.run(main())
-    assert coord_client.lock("report").holder() is None
+    assert await asyncio.to_thread(coord_client.lock("report").holder) is None
 
 
 @pytest.mark.parametrize("library", ["asyncio", "anyio"])
-def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_client, library):
+async def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_client, library):
     bound = Coord()
     app = FastAPI(lifespan=bound.lifespan)
     bound.lock("elsewhere")
     user = contextvars.ContextVar[str]("user")
 
-    async def main() -> None:
-        scope = anyio.CancelScope()
-        task = asyncio.current_task()
-        cleaned = []
-        assert task is not None
+    scope = anyio.CancelScope()
+    task = asyncio.current_task()
+    cleaned = []
+    assert task is not None
 
-        @app.get("/")
-        async def wait() -> None:
-            user.set("ann")
-            (task if library == "asyncio" else scope).cancel()
-            try:
-                await asyncio.Event().wait()
-            finally:
-                await asyncio.sleep(0.01)  # only a cancel scope interrupts this too
-                cleaned.append(True)
+    @app.get("/")
+    async def wait() -> None:
+        user.set("ann")
+        (task if library == "asyncio" else scope).cancel()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.01)  # only a cancel scope interrupts this too
+            cleaned.append(True)
 
-        async with bound.lifespan(app):
-            with scope, pytest.raises(asyncio.CancelledError):
-                await get(app, "/")
-            assert user.get() == "ann"
-            assert bool(cleaned) == (library == "asyncio")
-
-    asyncio.run(main())
+    async with bound.lifespan(app):
+        with scope, pytest.raises(asyncio.CancelledError):
+            await get(app, "/")
+        assert user.get() == "ann"
+        assert bool(cleaned) == (library == "asyncio")
 
 
 @pytest.mark.parametrize("when", ["endpoint", "body", "background"])
-def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, caplog, when):
+async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, caplog, when):
     bound = Coord()
     app = FastAPI(lifespan=bound.lifespan)
     sent: list[Any] = []
@@ -166,12 +161,10 @@ def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, 
         later.add_task(lose, "background")
         return StreamingResponse(body()) if when == "body" else Response(background=later)
 
-    async def main() -> None:
-        async with bound.lifespan(app):
-            with contextlib.nullcontext() if when == "background" else pytest.raises(coord.LockLost):
-                await get(app, "/", sent.append)
+    async with bound.lifespan(app):
+        with contextlib.nullcontext() if when == "background" else pytest.raises(coord.LockLost):
+            await get(app, "/", sent.append)
 
-    asyncio.run(main())
     assert sent[0]["status"] == (500 if when == "endpoint" else 200)
     assert ("has sent its response, but its lock 'report' was lost" in caplog.text) == (when == "background")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -124,20 +123,23 @@ def test_waiting_for_ready_follows_the_service(
         assert ready.result(20) is None
 
 
-def test_waiting_for_ready_follows_the_service_in_asyncio(coord_client: coord.Client) -> None:
-    async def main(address: str) -> None:
-        async with coord.aio.default_client() as client, async_channel("orders") as orders:
-            check = orders.unary_unary(CHECK)
-            unary = check(b"", wait_for_ready=True)
-            stream = orders.stream_stream(CHECK)(iter([b""]), wait_for_ready=True)
-            with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
-                await check(b"", wait_for_ready=True, timeout=0.2)
-            async with client.register("orders", address):
-                await orders.channel_ready()
-                assert [await unary, *[each async for each in stream]] == [SERVING, SERVING]
-
+@pytest.fixture
+async def unregistered_address(coord_client: coord.Client) -> Iterator[str]:
+    """The address of a running server. The only registered instance of "orders" is another one, which is down."""
     with serving() as address, coord_client.register("orders", NOT_LISTENING):
-        asyncio.run(main(address))
+        yield address
+
+
+async def test_waiting_for_ready_follows_the_service_in_asyncio(unregistered_address: str) -> None:
+    async with coord.aio.default_client() as client, async_channel("orders") as orders:
+        check = orders.unary_unary(CHECK)
+        unary = check(b"", wait_for_ready=True)
+        stream = orders.stream_stream(CHECK)(iter([b""]), wait_for_ready=True)
+        with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
+            await check(b"", wait_for_ready=True, timeout=0.2)
+        async with client.register("orders", unregistered_address):
+            await orders.channel_ready()
+            assert [await unary, *[each async for each in stream]] == [SERVING, SERVING]
 
 
 def test_options_reach_grpc(coord_client: coord.Client) -> None:

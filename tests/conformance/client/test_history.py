@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import os
@@ -224,18 +223,17 @@ def test_a_range_of_time_needs_the_times_of_the_server(client: coord.Client) -> 
             history.select(since=0)
 
 
-def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> list[str]:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, client.lock("first"):
-            history = await client.history()
-            await client.lock("second").acquire()
-            async for part in client.follow_history(after=history.revision):
-                history = history.extended(part, limit=3)
-                if history.begins == "limit" and history.events[-1].name == "second":
-                    break
-            return [each.name for each in history.events]
+async def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
+    async with coord.aio.connect(server.endpoint, namespace=prefix) as client, client.lock("first"):
+        history = await client.history()
+        await client.lock("second").acquire()
 
-    assert asyncio.run(main()) == ["first", "second", "second"]
+        async for part in client.follow_history(after=history.revision):
+            history = history.extended(part, limit=3)
+            if history.begins == "limit" and history.events[-1].name == "second":
+                break
+
+        assert [event.name for event in history.events] == ["first", "second", "second"]
 
 
 def test_the_process_key_is_minimal_and_can_be_turned_off(

@@ -30,21 +30,16 @@ def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> N
     assert [item.key for item in stored(client)] == [b"coord/cyclic-barriers/step/round"]
 
 
-def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
-    looker = client
-
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            barrier = client.barrier("step", 4)
-            assert sorted(await asyncio.gather(*(barrier.wait() for _ in range(4)))) == [0, 1, 2, 3]
-            first, second = (asyncio.create_task(barrier.wait()) for _ in range(2))
-            seen = looker.barrier("step", 4)
-            await asyncio.to_thread(until, lambda: seen.n_waiting == 2, "two wait")
-            first.cancel()
-            with pytest.raises(coord.BarrierBroken):
-                await second
-            assert await barrier.is_broken()
-            keys = [item.key for item in stored(looker)]
-            assert keys == [b"coord/cyclic-barriers/step/round"]
-
-    asyncio.run(main())
+async def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
+    async with coord.aio.connect(server.endpoint, namespace=prefix) as aio_client, asyncio.timeout(PATIENCE):
+        barrier = aio_client.barrier("step", 4)
+        assert sorted(await asyncio.gather(*(barrier.wait() for _ in range(4)))) == [0, 1, 2, 3]
+        first, second = (asyncio.create_task(barrier.wait()) for _ in range(2))
+        seen = client.barrier("step", 4)
+        await asyncio.to_thread(until, lambda: seen.n_waiting == 2, "two wait")
+        first.cancel()
+        with pytest.raises(coord.BarrierBroken):
+            await second
+        assert await barrier.is_broken()
+        keys = [item.key for item in stored(client)]
+        assert keys == [b"coord/cyclic-barriers/step/round"]

@@ -32,34 +32,32 @@ class Model(pydantic.BaseModel):
     name: str | None = None
 
 
-def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
+async def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     reported: list[ConfigChange[Model]] = []
 
     async def on_change(change: ConfigChange[Model]) -> None:
         await asyncio.sleep(0)
         reported.append(change)
 
-    async def main() -> None:
-        async with (
-            asyncio.timeout(PATIENCE),
-            coord.aio.connect(server.endpoint, namespace=prefix) as client,
-            client.config("/app/", Model, on_change=on_change) as mine,
-        ):
-            changes = mine.changes()
-            assert (await anext(changes)).old is None
-            made = await mine.update({"level": 5, "name": "x"})
-            assert mine.current == Model(level=5, name="x")
-            assert (await anext(changes)).new == made.new
-            await asyncio.gather(*(mine.update(lambda now: {"level": now.level + 1}) for _ in range(5)))
-            assert mine.current.level == 10
-            with pytest.raises(coord.ConfigInvalid, match="level: Input should be less than 100"):
-                await mine.update({"level": 100})
-            await mine.rollback(made.revision)
-            assert await mine.diff(made.revision) == ()
-            assert len(await mine.history()) == 7
-            await asyncio.to_thread(until, lambda: reported and reported[-1].new == made.new, "the callback was told")
+    async with (
+        asyncio.timeout(PATIENCE),
+        coord.aio.connect(server.endpoint, namespace=prefix) as client,
+        client.config("/app/", Model, on_change=on_change) as mine,
+    ):
+        changes = mine.changes()
+        assert (await anext(changes)).old is None
+        made = await mine.update({"level": 5, "name": "x"})
+        assert mine.current == Model(level=5, name="x")
+        assert (await anext(changes)).new == made.new
+        await asyncio.gather(*(mine.update(lambda now: {"level": now.level + 1}) for _ in range(5)))
+        assert mine.current.level == 10
+        with pytest.raises(coord.ConfigInvalid, match="level: Input should be less than 100"):
+            await mine.update({"level": 100})
+        await mine.rollback(made.revision)
+        assert await mine.diff(made.revision) == ()
+        assert len(await mine.history()) == 7
+        await asyncio.to_thread(until, lambda: reported and reported[-1].new == made.new, "the callback was told")
 
-    asyncio.run(main())
     assert reported[0].old == Model.model_validate({})
 
 
@@ -192,25 +190,23 @@ def test_a_callback_may_close_it(client: coord.Client) -> None:
         _ = config.current
 
 
-def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: bytes) -> None:
+async def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: bytes) -> None:
     ended: list[bool] = []
 
-    async def main() -> None:
-        async with asyncio.timeout(PATIENCE), coord.aio.connect(server.endpoint, namespace=prefix) as client:
-            done = asyncio.Event()
+    async with asyncio.timeout(PATIENCE), coord.aio.connect(server.endpoint, namespace=prefix) as client:
+        done = asyncio.Event()
 
-            async def on_change(_: ConfigChange[Any]) -> None:
-                await config.close()
-                await asyncio.sleep(0)
-                ended.append(True)
-                done.set()
+        async def on_change(_: ConfigChange[Any]) -> None:
+            await config.close()
+            await asyncio.sleep(0)
+            ended.append(True)
+            done.set()
 
-            config = client.config("/app/", on_change=on_change)
-            async with config:
-                await client.put("/app/a", "1")
-                await done.wait()
+        config = client.config("/app/", on_change=on_change)
+        async with config:
+            await client.put("/app/a", "1")
+            await done.wait()
 
-    asyncio.run(main())
     assert ended == [True]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable
@@ -98,24 +97,22 @@ def test_registrations_survive_the_loss_of_all_data(
         until(lambda: addresses(view.instances) == ["a:1"], "the view shows the new truth")
 
 
-def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, prefix: bytes) -> None:
+async def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, prefix: bytes) -> None:
     reported: list[Any] = []
 
-    async def main() -> None:
-        async with (
-            coord.aio.connect(server.endpoint, namespace=prefix) as client,
-            client.register("orders", "a:1", ttl=TTL),
-        ):
-            with coord.connect(server.endpoint, namespace=prefix) as other:
-                listener = Listener(other, "orders")
-                listener.hears((JOINED, "a:1"))
-                until = time.monotonic() + 3 * TTL
-                # The loop is blocked for three times the TTL.
-                while time.monotonic() < until:
-                    assert addresses(other.instances("orders")) == ["a:1"]
-                reported.extend(listener.reported)
+    async with (
+        coord.aio.connect(server.endpoint, namespace=prefix) as client,
+        client.register("orders", "a:1", ttl=TTL),
+    ):
+        with coord.connect(server.endpoint, namespace=prefix) as other:
+            listener = Listener(other, "orders")
+            listener.hears((JOINED, "a:1"))
+            until = time.monotonic() + 3 * TTL
+            # The loop is blocked for three times the TTL.
+            while time.monotonic() < until:
+                assert addresses(other.instances("orders")) == ["a:1"]
+            reported.extend(listener.reported)
 
-    asyncio.run(main())
     assert reported == [(JOINED, "a:1")], "the instance must stay registered"
 
 
