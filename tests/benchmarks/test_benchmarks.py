@@ -78,7 +78,7 @@ def test_overlapping_turns_are_an_error() -> None:
         summarize([Turn(requested=0, acquired=0, released=2), Turn(requested=0, acquired=1, released=3)])
 
 
-def test_the_floor_serves_a_lock_and_needs_a_majority() -> None:
+def test_the_floor_server_serves_a_lock_and_needs_a_majority() -> None:
     with running_cluster(floor.__name__) as (member, *others), coord.connect(member.endpoint) as client:
         with client.lock("x"):
             assert client.get("k")

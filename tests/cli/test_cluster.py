@@ -40,7 +40,7 @@ def settings(member: str) -> dict[str, Any]:
 
 
 def files(pattern: str = "*.*") -> dict[Path, bytes]:
-    return {each: each.read_bytes() for each in Path().rglob(pattern) if each.is_file()}
+    return {path: path.read_bytes() for path in Path().rglob(pattern) if path.is_file()}
 
 
 def test_init_accepts_names_and_addresses(capsys):
@@ -54,12 +54,12 @@ def test_init_accepts_names_and_addresses(capsys):
     ]
     assert {settings(name)["data-dir"] for name in "abc"} == {"/var/lib/coord/data"}
     if sys.platform != "win32":
-        assert {stat.S_IMODE(each.stat().st_mode) for each in Path().rglob("*")} == {0o600, 0o700}
+        assert {stat.S_IMODE(path.stat().st_mode) for path in Path().rglob("*")} == {0o600, 0o700}
 
 
 def test_init_fills_an_empty_folder(capsys):
     assert run_cli(capsys, "cluster", "init", ".", *MEMBERS)[0] == 0
-    assert sorted(each.name for each in Path().iterdir()) == [".gitignore", "a", "b", "c", "ca", "root"]
+    assert sorted(path.name for path in Path().iterdir()) == [".gitignore", "a", "b", "c", "ca", "root"]
 
 
 def test_init_warns_of_two_members_and_refuses_one(capsys):
@@ -72,8 +72,8 @@ def test_init_warns_of_two_members_and_refuses_one(capsys):
 def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
     ignore = Path("prod/.gitignore")
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
-    for each in Path("prod").glob("[a-z]*"):
-        shutil.rmtree(each)
+    for path in Path("prod").glob("[a-z]*"):
+        shutil.rmtree(path)
     assert run_cli(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
     assert "*" in ignore.read_text().splitlines()
     ignore.unlink()
@@ -104,8 +104,12 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
         "peer-crl-file": "/etc/coord/{}/members.crl",
         "auth-token": "jwt,priv-key=/etc/coord/{}/jwt.key,sign-method=HS256",
     }
-    own = {"force-new-cluster": True, "log-outputs": "/secret/{}", "listen-client-http-urls": "https://secret:1"}
-    edit("abc", shared | own | {"wal-dir": "/secret"})
+    not_inherited = {
+        "force-new-cluster": True,
+        "log-outputs": "/secret/{}",
+        "listen-client-http-urls": "https://secret:1",
+    }
+    edit("abc", shared | not_inherited | {"wal-dir": "/secret"})
     edit("ab", {"backup-keep": 3})
     for name in "abc":
         for file, content in {"lists/users.crl": "same", "jwt.key": "same", "members.crl": name, "notes": ""}.items():
@@ -125,7 +129,7 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
     assert Path("prod/d/lists/users.crl").read_text() == Path("prod/d/jwt.key").read_text() == "same"
     assert not any(Path("prod/d", file).exists() for file in ("members.crl", "notes"))
     assert all(key in out for key in shared)
-    assert all(key in err and key not in added for key in (*own, "backup-keep"))
+    assert all(key in err and key not in added for key in (*not_inherited, "backup-keep"))
     assert err.rstrip().endswith(": peer-crl-file")
     assert "secret" not in out + err
 
@@ -166,13 +170,13 @@ def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
     run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     path = shutil.copytree(Path("prod", name), Path("prod", copy), copy_function=shutil.copy)  # Wine lacks copy2
     before = files()
-    for words in (
+    for arguments in (
         "add-member prod d=d",
         f"remove-member prod {copy} --yes",
         "renew prod",
         "add-user prod u --prefix /",
     ):
-        code, _, err = run_cli(capsys, "cluster", *words.split())
+        code, _, err = run_cli(capsys, "cluster", *arguments.split())
         assert code == 2
         assert str(path) in err
         assert files() == before
@@ -246,14 +250,14 @@ def test_a_refused_command_changes_nothing(capsys, words, message):
 
 def assert_all_files_list(names: str) -> None:
     servers = [settings(name) for name in names]
-    assert sorted(each.name for each in Path("prod").glob("?")) == list(names)
-    listed = ",".join(f"{each['name']}={each['initial-advertise-peer-urls']}" for each in servers)
-    for each in servers:
-        assert each["initial-cluster"] == listed
-        assert each["require-auth"] is True
-        assert not each.keys() & {"join", "initial-cluster-state"}
+    assert sorted(path.name for path in Path("prod").glob("?")) == list(names)
+    listed = ",".join(f"{server['name']}={server['initial-advertise-peer-urls']}" for server in servers)
+    for server in servers:
+        assert server["initial-cluster"] == listed
+        assert server["require-auth"] is True
+        assert not server.keys() & {"join", "initial-cluster-state"}
     endpoints = json.loads(Path("prod/root/client.json").read_text())["endpoints"]
-    assert endpoints == [each["advertise-client-urls"] for each in servers]
+    assert endpoints == [server["advertise-client-urls"] for server in servers]
 
 
 CHANGES = [("add-member prod d=d", "abcd"), (f"add-member prod {UNREACHABLE[0]}", "abc"), (f"{REMOVE} --yes", "ab")]
@@ -339,7 +343,7 @@ def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys
         assert Path(trusted).read_bytes() == Path("prod/ca", ca).read_bytes()
     certificate = x509.load_pem_x509_certificate(Path("prod/a/tls.crt").read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert {str(each.value) for each in names} == {"h", "127.0.0.1", "::1"}  # h may resolve to 127.0.1.1
+    assert {str(name.value) for name in names} == {"h", "127.0.0.1", "::1"}  # h may resolve to 127.0.1.1
 
 
 def test_renewal_signs_no_certificate_of_another_ca(capsys):

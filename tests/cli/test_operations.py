@@ -34,8 +34,8 @@ from tests.support.waiting import PATIENCE, until
 
 @pytest.fixture
 def client(endpoint: str, prefix: bytes) -> Iterator[coord.Client]:
-    with coord.connect(endpoint, namespace=prefix) as made:
-        yield made
+    with coord.connect(endpoint, namespace=prefix) as client:
+        yield client
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_drain_says_that_it_does_not_apply_to_other_layouts(cli, client):
 
 def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
     client.queue("--key x").pause()
-    (advice,) = (each.advice for each in client.doctor(timeout=PATIENCE) if each.kind == "queue")
+    (advice,) = (finding.advice for finding in client.doctor(timeout=PATIENCE) if finding.kind == "queue")
     assert cli(*shlex.split(advice.split("`")[1])[1:])[0] == 0
     assert not client.queue("--key x").is_paused()
 
@@ -196,7 +196,7 @@ def test_doctor_without_a_server(capsys):
         capsys, "--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.1", "doctor", "-w", "json"
     )
     assert code == 1
-    assert [each["check"] for each in json.loads(out)["findings"]] == ["connectivity"]
+    assert [finding["check"] for finding in json.loads(out)["findings"]] == ["connectivity"]
 
 
 @pytest.mark.parametrize("suffix", ["yaml", "json", "toml"])

@@ -73,7 +73,7 @@ class Connection:
                 events = self._h2.receive_data(data)
             except h2.exceptions.ProtocolError:
                 return self.nonsense()
-            self.given_up += [each.stream_id for each in events if isinstance(each, h2.events.StreamReset)]
+            self.given_up += [event.stream_id for event in events if isinstance(event, h2.events.StreamReset)]
             for event in events:
                 if isinstance(event, h2.events.DataReceived) and event.stream_id not in self.given_up:
                     self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
@@ -83,15 +83,15 @@ class Connection:
                 elif isinstance(event, h2.events.StreamEnded) and event.stream_id not in self.given_up:
                     self.requests += 1
                     self._server.answer(self, event.stream_id)
-            if any(isinstance(each, h2.events.StreamEnded | h2.events.StreamReset) for each in events):
+            if any(isinstance(event, h2.events.StreamEnded | h2.events.StreamReset) for event in events):
                 self._server.asked.post()
 
     def say(self, stream_id: int, message: bytes = b"") -> None:
         """Respond to a call."""
         self._h2.send_headers(stream_id, START)
         body = b"\0" + len(message).to_bytes(4, "big") + message
-        for at in range(0, len(body), 16384):
-            self._h2.send_data(stream_id, body[at : at + 16384])
+        for offset in range(0, len(body), 16384):
+            self._h2.send_data(stream_id, body[offset : offset + 16384])
         self._h2.send_headers(stream_id, [("grpc-status", "0")], end_stream=True)
 
     def respond(self, stream_id: int, message: bytes = b"") -> None:
@@ -179,12 +179,12 @@ class Answering:
         self._threads[0].join()
         for _ in self.connections:
             self.gone.release()
-        for each in self._sockets:
-            _shut(each)
+        for sock in self._sockets:
+            _shut(sock)
         for thread in self._threads:
             thread.join()
-        for each in (*self._sockets, self._listener):
-            each.close()
+        for sock in (*self._sockets, self._listener):
+            sock.close()
 
     def _listen(self) -> None:
         while True:
@@ -207,8 +207,8 @@ class Answering:
         self._threads[-1].start()
 
 
-def _shut(each: socket.socket) -> None:
+def _shut(sock: socket.socket) -> None:
     try:
-        each.shutdown(socket.SHUT_RDWR)
+        sock.shutdown(socket.SHUT_RDWR)
     except OSError:
         return  # the client has disconnected

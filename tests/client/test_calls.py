@@ -80,11 +80,11 @@ def test_calls_that_may_be_repeated(call: calls.Call[Any]) -> None:
         (calls.keep_alive(1), False),
     ],
 )
-def test_whose_revision_proves_something(call: calls.Call[Any], linearizable: bool) -> None:
+def test_which_calls_are_linearizable(call: calls.Call[Any], linearizable: bool) -> None:
     assert call.linearizable is linearizable
 
 
-def test_renewal_of_what_is_gone() -> None:
+def test_renewing_an_expired_lease_raises_lease_not_found() -> None:
     call = calls.keep_alive(0x1F)
     assert call.read(call.method.response(ID=0x1F, TTL=5)).ttl == 5
     with pytest.raises(LeaseNotFound) as caught:

@@ -69,7 +69,7 @@ def test_no_endpoints(endpoints: Any) -> None:
         connection_settings(endpoints, None, None, None)
 
 
-def test_contradictions() -> None:
+def test_invalid_arguments_are_refused() -> None:
     with pytest.raises(UsageError, match="https"):
         connection_settings("http://a", None, None, Tls())
     with pytest.raises(UsageError, match="user"):
@@ -89,7 +89,7 @@ def test_no_secret_in_repr() -> None:
     assert "BEGIN" not in repr(Tls(ca=b"-----BEGIN"))
 
 
-def test_state() -> None:
+def test_properties_and_repr_before_and_after_close() -> None:
     client = Client("a:1,b:2", namespace="/n/", timeout=None)
     assert repr(client) == "<Client a:1,b:2 idle namespace='/n/'>"
     assert client.namespace == b"/n/"
@@ -104,9 +104,9 @@ def test_state() -> None:
 
 def test_a_client_cannot_be_pickled_or_copied() -> None:
     with Client("a:1") as client:
-        for travel in (pickle.dumps, copy.copy, copy.deepcopy):
+        for duplicate in (pickle.dumps, copy.copy, copy.deepcopy):
             with pytest.raises(TypeError, match="cannot be pickled or copied"):
-                travel(client)
+                duplicate(client)
 
 
 def test_an_endpoint_by_name() -> None:
@@ -119,11 +119,11 @@ def test_an_endpoint_by_name() -> None:
 def test_finding_the_leader_takes_one_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     instant = 100.0
     monkeypatch.setattr(clock, "now", lambda: instant)
-    asked: list[Any] = []
+    timeouts: list[Any] = []
 
     def slow(call: Any, timeout: Any, *_where: Any, **_named: Any) -> Any:
         nonlocal instant
-        asked.append(timeout)
+        timeouts.append(timeout)
         instant += 4
         return ServerStatus(Header(member_id=1), "a:1", leader=1)
 
@@ -131,7 +131,7 @@ def test_finding_the_leader_takes_one_timeout(monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(client._caller, "run", slow)
         client.leader()
         client.maintenance.move_leader(2)
-    assert asked == [5, 1, 5, 1, pytest.approx(0.001)]
+    assert timeouts == [5, 1, 5, 1, pytest.approx(0.001)]
 
 
 def test_leader_raises_if_there_is_none(monkeypatch: pytest.MonkeyPatch) -> None:

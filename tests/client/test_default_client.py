@@ -26,7 +26,7 @@ def _as_in_a_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         override.__exit__()
 
 
-def test_a_decorated_leader_may_stand_in_a_module() -> None:
+def test_leader_only_can_decorate_before_a_client_exists() -> None:
     @coord.election("cron").leader_only
     def clean(leader: Leadership, word: str) -> str:
         return f"{word} {leader.name}"
@@ -35,14 +35,14 @@ def test_a_decorated_leader_may_stand_in_a_module() -> None:
     async def clean_too(leader: AsyncLeadership, word: str) -> str:
         return f"{word} {leader.name}"
 
-    async def program() -> str:
+    async def main() -> str:
         async with coord.aio.connect("memory://") as client:
             with coord.aio.use_as_default(client):
                 return await clean_too("leads")
 
     with coord.connect("memory://") as client, coord.use_as_default(client):
         assert clean("leads") == "leads cron"
-    assert asyncio.run(program()) == "leads cron"
+    assert asyncio.run(main()) == "leads cron"
 
 
 def test_asyncio_recipes_are_made_anywhere_and_used_in_a_loop() -> None:
@@ -87,7 +87,7 @@ def test_configure_never_leaves_something_on_another_server(monkeypatch: pytest.
     assert coord.default_client().endpoints == ("127.0.0.1:2",)
 
 
-def test_configure_refuses_what_cannot_be_meant() -> None:
+def test_configure_refuses_an_invalid_url() -> None:
     with pytest.raises(UsageError):
         coord.configure("no://where")
     assert not defaults.configured
@@ -119,7 +119,7 @@ def test_a_chosen_client_of_asyncio_stays_the_default_and_other_loops_connect_al
         assert server.get("shop/a") is not None
 
 
-def test_a_blocking_choice_holds_for_asyncio_too() -> None:
+def test_use_as_default_with_a_blocking_client_applies_to_asyncio_too() -> None:
     with coord.connect("memory://") as client, coord.use_as_default(client):
         client.put("a", "1")
         assert asyncio.run(stored("a")) == "1"
@@ -140,13 +140,13 @@ def test_a_recipe_keeps_the_client_that_was_the_default_when_it_was_made() -> No
 def test_objects_may_be_created_before_the_settings_are_known() -> None:
     early = coord.counter("visits")
 
-    async def program() -> int:
+    async def main() -> int:
         also_early = coord.aio.counter("visits")  # uvicorn imports the application in its event loop
         coord.configure("memory://")
         async with coord.aio.default_client():
             return await also_early.add()
 
-    assert asyncio.run(program()) == 1
+    assert asyncio.run(main()) == 1
     assert early.add() == 2
     coord.default_client().close()
     with pytest.raises(ClosedError):
@@ -162,13 +162,13 @@ def test_the_environment_gives_threads_and_loops_one_server_and_namespace(monkey
 
 
 def test_a_loop_that_outlives_a_choice_follows_the_next_one() -> None:
-    async def program() -> None:
+    async def main() -> None:
         for value in "12":
             with coord.connect("memory://") as client, coord.use_as_default(client):
                 client.put("a", value)
                 assert (await coord.aio.default_client().range("a")).items[0].text == value
 
-    asyncio.run(program())
+    asyncio.run(main())
     discard_ended_loops()
 
 

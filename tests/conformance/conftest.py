@@ -30,8 +30,8 @@ def _remember_server(request: pytest.FixtureRequest, record_property: Callable[[
 
 @pytest.fixture
 def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
-    with coord.connect(server.endpoint, namespace=prefix) as made:
-        yield made
+    with coord.connect(server.endpoint, namespace=prefix) as client:
+        yield client
 
 
 @pytest.fixture(scope="session")
@@ -43,8 +43,8 @@ def newest_rules(server_kind: str) -> None:
 
 @pytest.fixture
 def other(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
-    with coord.connect(server.endpoint, namespace=prefix) as made:
-        yield made
+    with coord.connect(server.endpoint, namespace=prefix) as client:
+        yield client
 
 
 @pytest.fixture
@@ -56,9 +56,9 @@ def etcdctl(server: ServerProcess) -> Callable[..., list[str]]:
 
 def _wire_to_new_server(kind: str, *flags: str) -> Iterator[Wire]:
     with make_server(kind, flags=flags) as server:
-        made = Wire(server.start())
-        yield made
-        made.close()
+        wire = Wire(server.start())
+        yield wire
+        wire.close()
 
 
 @pytest.fixture(scope="session")
@@ -106,14 +106,14 @@ def quick(quick_wire: Wire) -> Iterator[Wire]:
 @pytest.fixture
 def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Callable[..., Wire]]:
     """Starts a dedicated server with fast elections and returns a connection to it."""
-    made: list[Wire] = []
+    wires: list[Wire] = []
 
     def start(*flags: str, **options: object) -> Wire:
-        made.append(Wire(fresh_server(*QUICK, *flags, **options)))
-        return made[-1]
+        wires.append(Wire(fresh_server(*QUICK, *flags, **options)))
+        return wires[-1]
 
     yield start
-    for wire in made:
+    for wire in wires:
         wire.close()
 
 
@@ -121,8 +121,8 @@ def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Callable[..., 
 def lease(wire: Wire) -> Callable[..., int]:
     """Grants a lease on the shared server, and returns its ID."""
 
-    def grant(ttl: int = 600, wished: int = 0) -> int:
-        return wire.grant(ttl, wished).ID
+    def grant(ttl: int = 600, lease_id: int = 0) -> int:
+        return wire.grant(ttl, lease_id).ID
 
     return grant
 
@@ -197,14 +197,14 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     tally = Tally(terminalreporter.stats)
     if not tally.counts:
         return
-    say = terminalreporter.write_line
+    write_line = terminalreporter.write_line
     terminalreporter.section("conformance")
-    say(f"{len(tally.cases)} distinct cases, {len(tally.wire_cases)} of them directly on the wire")
+    write_line(f"{len(tally.cases)} distinct cases, {len(tally.wire_cases)} of them directly on the wire")
     for server, outcomes in sorted(tally.counts.items()):
         shown = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
-        say(f"  {server:8} {shown}")
-    say(f"{len(DIFFERENCES)} intended differences (bundled follows the newest etcd):")
-    for each in DIFFERENCES:
-        answers = {"bundled": each.bundled, **each.others}
+        write_line(f"  {server:8} {shown}")
+    write_line(f"{len(DIFFERENCES)} intended differences (bundled follows the newest etcd):")
+    for difference in DIFFERENCES:
+        answers = {"bundled": difference.bundled, **difference.others}
         shown = ", ".join(f"{kind} {brief(answer)}" for kind, answer in answers.items())
-        say(f"  {each.case}: {shown} ({each.why})")
+        write_line(f"  {difference.case}: {shown} ({difference.why})")

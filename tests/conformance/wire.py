@@ -65,8 +65,8 @@ class Stream:
     def __init__(self, channel: grpc.Channel, method: methods.Method, metadata: Metadata = ()) -> None:
         self._outgoing: queue.Queue[Any] = queue.Queue()
         self._incoming: queue.Queue[Any] = queue.Queue()
-        make = channel.stream_stream(method.path, _encode, method.response.FromString)
-        self.call = make(iter(self._outgoing.get, self._END), metadata=metadata, timeout=120)
+        stub = channel.stream_stream(method.path, _encode, method.response.FromString)
+        self.call = stub(iter(self._outgoing.get, self._END), metadata=metadata, timeout=120)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -135,11 +135,11 @@ class WatchStream(Stream):
 
     def events(self, count: int) -> list[Event]:
         """Receive responses until they hold `count` events."""
-        got: list[Event] = []
-        while len(got) < count:
-            got += self.receive().events
-        assert len(got) == count, got
-        return got
+        events: list[Event] = []
+        while len(events) < count:
+            events += self.receive().events
+        assert len(events) == count, events
+        return events
 
 
 class Wire:
@@ -164,20 +164,20 @@ class Wire:
 
     def call(self, method: methods.Method, request: Any, *, timeout: float = PATIENCE, metadata: Any = ()) -> Any:
         """Make a unary call."""
-        made = self.channel.unary_unary(method.path, _encode, method.response.FromString)
-        return made(request, timeout=timeout, metadata=metadata, wait_for_ready=True)
+        stub = self.channel.unary_unary(method.path, _encode, method.response.FromString)
+        return stub(request, timeout=timeout, metadata=metadata, wait_for_ready=True)
 
     def stream(self, method: methods.Method, metadata: Metadata = ()) -> Stream:
         """Open a bidirectional call that is closed when the test ends."""
-        made = (WatchStream if method is methods.WATCH else Stream)(self.channel, method, metadata)
-        self._streams.append(made)
-        return made
+        stream = (WatchStream if method is methods.WATCH else Stream)(self.channel, method, metadata)
+        self._streams.append(stream)
+        return stream
 
     def watch(self, metadata: Metadata = ()) -> WatchStream:
         """Open a watch stream."""
-        made = self.stream(methods.WATCH, metadata)
-        assert isinstance(made, WatchStream)
-        return made
+        stream = self.stream(methods.WATCH, metadata)
+        assert isinstance(stream, WatchStream)
+        return stream
 
     def range(self, key: bytes, end: bytes = b"", **fields: Any) -> rpc_pb2.RangeResponse:
         """KV.Range."""

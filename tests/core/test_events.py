@@ -45,7 +45,7 @@ def test_a_call_is_reported_with_its_error(client, seen):
     client.put("k", "v")
     with pytest.raises(coord.RequestRefused) as refused:
         client.put("k", "v", lease=7)
-    put, failed = [each for each in seen if isinstance(each, CallEnded) and each.method == "Put"]
+    put, failed = [event for event in seen if isinstance(event, CallEnded) and event.method == "Put"]
     assert put.error is None
     assert put.seconds > 0
     assert bool(put.endpoint) is True
@@ -55,9 +55,9 @@ def test_a_call_is_reported_with_its_error(client, seen):
 def test_failed_attempts_are_reported(seen):
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client, pytest.raises(coord.Unavailable):
         client.get("k")
-    attempts = [each for each in seen if getattr(each, "endpoint", "") == "127.0.0.1:1"]
+    attempts = [event for event in seen if getattr(event, "endpoint", "") == "127.0.0.1:1"]
     assert len(attempts) > 1
-    assert all(isinstance(each, CallRetried) for each in attempts[:-1])
+    assert all(isinstance(event, CallRetried) for event in attempts[:-1])
     assert isinstance(attempts[-1], CallEnded)
 
 
@@ -74,7 +74,7 @@ def test_ownership_is_reported(client, seen, kind: str, name: str, take: Callabl
     with take(client) as held:
         assert ownership(seen) == [("acquired", kind, name)]
     assert ownership(seen)[1:] == [("released", kind, name, "released")]
-    assert {each.fence for each in seen if isinstance(each, Acquired | Released)} == {held.fence}
+    assert {event.fence for event in seen if isinstance(event, Acquired | Released)} == {held.fence}
 
 
 def test_the_wait_is_reported(client, seen):
@@ -84,16 +84,16 @@ def test_the_wait_is_reported(client, seen):
     until(lambda: len(client.lock("a").contenders()) == 2, "the second one waits")
     first.release()
     waiting.join()
-    short, long = [each.waited for each in seen if isinstance(each, Acquired)]
-    assert 0 < short < long
+    first_wait, second_wait = [event.waited for event in seen if isinstance(event, Acquired)]
+    assert 0 < first_wait < second_wait
 
 
 def test_each_guard_of_a_reentrant_lock_is_reported(client, seen):
     lock = client.rlock("a")
     with lock, lock:
         pass
-    assert [len(each) for each in ownership(seen)] == [3, 3, 4, 4]
-    assert [each.waited > 0 for each in seen if isinstance(each, Acquired)] == [True, False]
+    assert [len(event) for event in ownership(seen)] == [3, 3, 4, 4]
+    assert [event.waited > 0 for event in seen if isinstance(event, Acquired)] == [True, False]
 
 
 def test_waiting_for_the_period_of_a_unique_job_is_not_an_acquisition(client, seen):
@@ -101,7 +101,7 @@ def test_waiting_for_the_period_of_a_unique_job_is_not_an_acquisition(client, se
         pass
     with pytest.raises(coord.WaitTimeout), client.unique("a", period="1h", on_conflict="wait", timeout=0.3):
         pass
-    assert sum(isinstance(each, Acquired) for each in seen) == 1
+    assert sum(isinstance(event, Acquired) for event in seen) == 1
 
 
 def test_a_lock_whose_key_was_deleted_is_lost(client, seen):
@@ -140,19 +140,19 @@ def test_jobs_are_reported_with_their_outcome(client, seen):
         raise ZeroDivisionError
     with jobs.take():
         pass
-    assert [each[-1] for each in ownership(seen)] == ["mail", "returned", "mail", "done"]
+    assert [summary[-1] for summary in ownership(seen)] == ["mail", "returned", "mail", "done"]
 
 
 def test_shards_are_reported(client, seen):
     with client.partitioner("rows", 2) as mine:
         until(lambda: len(mine.owned) == 2, "both shards")
-    assert sorted(each[0] for each in ownership(seen)) == ["acquired", "acquired", "released", "released"]
+    assert sorted(summary[0] for summary in ownership(seen)) == ["acquired", "acquired", "released", "released"]
 
 
 def test_observers_report_the_leader(client, seen):
     with client.election("a").lead() as leader:
         next(iter(client.election("a").observe()))
-    assert [each for each in seen if isinstance(each, LeaderChanged)] == [LeaderChanged("a", leader.term)]
+    assert [event for event in seen if isinstance(event, LeaderChanged)] == [LeaderChanged("a", leader.term)]
 
 
 async def test_asyncio_emits_the_same_events(seen):
@@ -160,10 +160,10 @@ async def test_asyncio_emits_the_same_events(seen):
         await client.put("k", "v")
 
     assert ownership(seen) == [("acquired", "lock", "a"), ("released", "lock", "a", "released")]
-    assert "Put" in {each.method for each in seen if isinstance(each, CallEnded)}
+    assert "Put" in {event.method for event in seen if isinstance(event, CallEnded)}
 
 
-def test_a_listener_that_fails_disturbs_nothing(client, seen, caplog):
+def test_a_failing_listener_does_not_affect_calls_or_other_listeners(client, seen, caplog):
     def fail(_event: AnyEvent) -> None:
         raise ZeroDivisionError
 
@@ -172,7 +172,7 @@ def test_a_listener_that_fails_disturbs_nothing(client, seen, caplog):
         client.put("k", "v")
     finally:
         remove()
-    assert any(isinstance(each, CallEnded) for each in seen)
+    assert any(isinstance(event, CallEnded) for event in seen)
     assert "a listener failed" in caplog.text
 
 
@@ -188,7 +188,7 @@ def test_a_listener_is_removed_once():
     assert events.listeners == before
 
 
-def test_a_removed_listener_is_reported_nothing(client):
+def test_a_removed_listener_gets_no_more_events(client):
     found: list[AnyEvent] = []
     remove = coord.events.add_listener(found.append)
     with client.lock("a"):
@@ -196,7 +196,7 @@ def test_a_removed_listener_is_reported_nothing(client):
     assert ownership(found) == [("acquired", "lock", "a")]
 
 
-def test_a_listener_learns_no_end_without_the_beginning(client):
+def test_a_late_listener_gets_no_release_without_its_acquisition(client):
     held = client.lock("a").acquire()
     late: list[AnyEvent] = []
     remove = coord.events.add_listener(late.append)

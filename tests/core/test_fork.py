@@ -81,16 +81,16 @@ def test_the_thread_that_forks_may_use_the_resolver() -> None:
 def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """Several threads may use the client for the first time concurrently, and they check its generation."""
     connection = Connection(Settings((Endpoint("127.0.0.1:1"),)))
-    parents = connection._pool(Endpoint("127.0.0.1:1"))
+    parents_pool = connection._pool(Endpoint("127.0.0.1:1"))
     found: list[object] = []
     reset = Core.reset
 
-    def watched(core: Core) -> None:
+    def reset_and_record(core: Core) -> None:
         reset(core)
         found.extend(connection._pools.values())
 
-    monkeypatch.setattr(Core, "reset", watched)
+    monkeypatch.setattr(Core, "reset", reset_and_record)
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     connection.close()
     assert found == []
-    assert parents.closed
+    assert parents_pool.closed

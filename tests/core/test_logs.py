@@ -26,4 +26,4 @@ def test_a_record_has_the_traceback_and_the_location_of_the_caller(caplog: pytes
     except ValueError:
         logger.exception("failed")
     assert "invalid literal" in caplog.text
-    assert [(each.name, each.pathname) for each in caplog.records] == [("coord.test", __file__)]
+    assert [(record.name, record.pathname) for record in caplog.records] == [("coord.test", __file__)]

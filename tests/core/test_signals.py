@@ -88,7 +88,7 @@ def repeat(client: coord.Client, work: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("run", [lead, repeat])
-def test_long_running_decorators_call_it(run: Callable[[coord.Client, Callable[[], object]], None]) -> None:
+def test_long_running_decorators_install_the_handler(run: Callable[[coord.Client, Callable[[], object]], None]) -> None:
     calls = 0
 
     def work() -> None:
@@ -106,7 +106,7 @@ def test_long_running_decorators_call_it(run: Callable[[coord.Client, Callable[[
         assert client.range("job", prefix=True, count_only=True).count <= 1  # a periodic job records its run
 
 
-def test_long_running_asyncio_decorators_call_it() -> None:
+def test_long_running_asyncio_decorators_install_the_handler() -> None:
     async def lead() -> None:
         async with coord.aio.connect("memory://") as client:
 
@@ -121,7 +121,7 @@ def test_long_running_asyncio_decorators_call_it() -> None:
         asyncio.run(lead())
 
 
-def test_locks_do_not_call_it() -> None:
+def test_locks_do_not_install_the_handler() -> None:
     with coord.connect("memory://") as client, client.lock("a") as held:
         assert isinstance(held, Guard)
         assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL

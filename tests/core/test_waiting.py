@@ -99,7 +99,7 @@ def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled(
     async def main() -> None:
         with no_threads():
             kept, cancelled = (
-                asyncio.create_task(async_in_thread(calls.append, each)) for each in ("kept", "cancelled")
+                asyncio.create_task(async_in_thread(calls.append, name)) for name in ("kept", "cancelled")
             )
             await asyncio.sleep(0)
         cancelled.cancel()

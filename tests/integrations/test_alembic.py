@@ -56,7 +56,7 @@ def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client)
 
 
 def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_client, caplog):
-    def version(*revisions):
+    def application_with(*revisions):
         folder = tmp_path / "".join(revisions)
         (folder / "versions").mkdir(parents=True)
         (folder / "env.py").write_text(ENV)
@@ -67,12 +67,12 @@ def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_cl
         config.set_main_option("script_location", str(folder))
         return config
 
-    old = version("one")
-    upgrade_once(version("one", "two", "three"))
+    old = application_with("one")
+    upgrade_once(application_with("one", "two", "three"))
     upgrade_once(old)
     assert "the database is at three, which is newer than this application" in caplog.text
     with pytest.raises(CommandError, match="three"):
-        upgrade_once(version("one", "diverged"))
-    command.upgrade(version("one", "two", "three", "unrecorded"), "head")
+        upgrade_once(application_with("one", "diverged"))
+    command.upgrade(application_with("one", "two", "three", "unrecorded"), "head")
     with pytest.raises(CommandError, match="unrecorded"):
         upgrade_once(old)

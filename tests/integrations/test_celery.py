@@ -14,7 +14,7 @@ from coord.integrations.celery import Scheduler
 from tests.support.waiting import until
 
 
-class Sending(Scheduler):
+class RecordingScheduler(Scheduler):
     """Records the tasks that it sent."""
 
     def send_task(self, name: str, *_: object, **__: object) -> None:
@@ -28,13 +28,13 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
     daily = {"task": "report", "schedule": crontab("0", "0"), "last_run_at": yesterday}
     app.conf.update(timezone="Asia/Tokyo", enable_utc=utc, beat_schedule={"daily": daily}, beat_max_loop_interval=1)
     with coord.connect("memory://") as client, coord.use_as_default(client):
-        first = Sending(app)
+        first = RecordingScheduler(app)
         assert first.tick() == 0
         assert first.sent == ["report"]
         assert first.tick() > 0
         for lease in client.lease.list():
             client.lease.revoke(lease)
-        second = Sending(app)
+        second = RecordingScheduler(app)
         assert second.tick() > 0
         assert not hasattr(second, "sent")
         assert second.get_schedule()["daily"].last_run_at == first.get_schedule()["daily"].last_run_at
@@ -42,12 +42,12 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
 
 
 def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_client) -> None:
-    def lead(*tasks: str) -> Sending:
+    def lead(*tasks: str) -> RecordingScheduler:
         for lease in coord_client.lease.list():
             coord_client.lease.revoke(lease)
         app = Celery("shop", broker="memory://", set_as_current=False)
         app.conf.beat_schedule = {task: {"task": task, "schedule": 3600} for task in tasks}
-        beat = Sending(app)
+        beat = RecordingScheduler(app)
         until(lambda: beat.tick() > 0, "it leads")
         return beat
 
@@ -67,7 +67,7 @@ def test_beat_survives_server_failures(error, request_name, coord_client, monkey
         raise error("injected")
 
     monkeypatch.setattr(type(coord_client._backend), request_name, fail_once)
-    beat = Sending(app)
+    beat = RecordingScheduler(app)
     until(lambda: beat.tick() is not None and hasattr(beat, "sent"), "a task is sent")
 
 

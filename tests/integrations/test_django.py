@@ -23,17 +23,17 @@ def test_startup_needs_no_server_but_deployment_does(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     with override_settings(COORD={"url": None, "namespace": "shop/"}):
         CoordConfig("coord.integrations.django", coord.integrations.django).ready()
-        assert [each.id for each in check_server(None)] == ["coord.W003"]
+        assert [warning.id for warning in check_server(None)] == ["coord.W003"]
 
 
 def test_a_server_in_each_process_is_reported():
     with override_settings(COORD={"url": "memory://"}):
-        assert [each.id for each in check_server(None)] == ["coord.W001"]
+        assert [warning.id for warning in check_server(None)] == ["coord.W001"]
 
 
 def test_an_unresponsive_server_is_reported():
     with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, coord.use_as_default(client):
-        assert [each.id for each in check_server(None)] == ["coord.W002"]
+        assert [warning.id for warning in check_server(None)] == ["coord.W002"]
 
 
 @pytest.mark.parametrize(

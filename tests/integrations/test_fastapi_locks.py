@@ -28,40 +28,40 @@ async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda 
 
 @pytest.mark.parametrize("early", [False, True], ids=["to the end", "released early"])
 def test_the_lock_covers_the_body_background_tasks_and_dependencies(coord_client, early):
-    bound = Coord()
-    app = FastAPI(lifespan=bound.lifespan)
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
     locked = {}
 
-    def note(what: str) -> None:
+    def record_lock_state(what: str) -> None:
         locked[what] = coord_client.lock("report").locked()
 
     def database() -> Iterator[None]:
         yield
-        note("commit")
+        record_lock_state("commit")
 
     def body() -> Iterator[bytes]:
         yield b"a"
-        note("body")
+        record_lock_state("body")
 
     @app.get("/", dependencies=[Depends(database)])
     async def report(
-        held: Annotated[coord.aio.Guard, Depends(bound.lock("report"))], later: BackgroundTasks
+        held: Annotated[coord.aio.Guard, Depends(coordinator.lock("report"))], background: BackgroundTasks
     ) -> Response:
         if early:
             await held.release()
-        later.add_task(note, "background")
+        background.add_task(record_lock_state, "background")
         return StreamingResponse(body())
 
     with TestClient(app) as browser:
         assert browser.get("/").text == "a"
-        note("afterwards")
+        record_lock_state("afterwards")
     assert locked == {"body": not early, "background": not early, "commit": not early, "afterwards": False}
 
 
 def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
-    bound = Coord()
-    app = FastAPI(lifespan=bound.lifespan)
-    app.get("/", dependencies=[Depends(bound.lock("report"))])(lambda: None)
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
+    app.get("/", dependencies=[Depends(coordinator.lock("report"))])(lambda: None)
     with TestClient(app) as browser:
         with coord_client.lock("report"):
             response = in_thread(lambda: browser.get("/"))
@@ -71,8 +71,8 @@ def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
 
 @pytest.mark.parametrize("path", ["/endpoint", "/stream"])
 async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, path):
-    bound = Coord()
-    app = FastAPI(lifespan=bound.lifespan, dependencies=[Depends(bound.lock("report"))])
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan, dependencies=[Depends(coordinator.lock("report"))])
     started = threading.Event()
     finish = threading.Event()
     held_at_end = []
@@ -92,7 +92,7 @@ async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_cl
 
         return StreamingResponse(body())
 
-    async with bound.lifespan(app):
+    async with coordinator.lifespan(app):
         request = asyncio.create_task(get(app, path, sent.append))
         await asyncio.to_thread(started.wait, PATIENCE)
         request.cancel()
@@ -108,9 +108,9 @@ async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_cl
 
 @pytest.mark.parametrize("library", ["asyncio", "anyio"])
 async def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_client, library):
-    bound = Coord()
-    app = FastAPI(lifespan=bound.lifespan)
-    bound.lock("elsewhere")
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
+    coordinator.lock("elsewhere")
     user = contextvars.ContextVar[str]("user")
 
     scope = anyio.CancelScope()
@@ -128,7 +128,7 @@ async def test_requests_without_a_lock_keep_their_context_and_cancellation(coord
             await asyncio.sleep(0.01)  # only a cancel scope interrupts this too
             cleaned.append(True)
 
-    async with bound.lifespan(app):
+    async with coordinator.lifespan(app):
         with scope, pytest.raises(asyncio.CancelledError):
             await get(app, "/")
         assert user.get() == "ann"
@@ -137,20 +137,20 @@ async def test_requests_without_a_lock_keep_their_context_and_cancellation(coord
 
 @pytest.mark.parametrize("when", ["endpoint", "body", "background"])
 async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, caplog, when):
-    bound = Coord()
-    app = FastAPI(lifespan=bound.lifespan)
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
     sent: list[Any] = []
 
     @app.get("/")
     async def report(
-        held: Annotated[coord.aio.Guard, Depends(bound.lock("report"))], later: BackgroundTasks
+        held: Annotated[coord.aio.Guard, Depends(coordinator.lock("report"))], background: BackgroundTasks
     ) -> Response:
-        async def lose(now: str) -> None:
-            if now == when:
+        async def lose(phase: str) -> None:
+            if phase == when:
                 coord_client.delete(held.key)
                 with contextlib.suppress(coord.LockLost):
                     await held.put("key", "value")  # reveals the loss; the cancellation arrives at the next wait
-                if now != "endpoint":
+                if phase != "endpoint":
                     await asyncio.Event().wait()
 
         async def body() -> AsyncIterator[bytes]:
@@ -158,10 +158,10 @@ async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_cl
             yield b"a"
 
         await lose("endpoint")
-        later.add_task(lose, "background")
-        return StreamingResponse(body()) if when == "body" else Response(background=later)
+        background.add_task(lose, "background")
+        return StreamingResponse(body()) if when == "body" else Response(background=background)
 
-    async with bound.lifespan(app):
+    async with coordinator.lifespan(app):
         with contextlib.nullcontext() if when == "background" else pytest.raises(coord.LockLost):
             await get(app, "/", sent.append)
 
@@ -170,8 +170,8 @@ async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_cl
 
 
 def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client):
-    bound = Coord()
-    app = FastAPI(lifespan=bound.lifespan)
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
     mounted = FastAPI()
     app.mount("/v1", mounted)
     started = threading.Event()
@@ -189,7 +189,7 @@ def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client)
 
     mounted.add_middleware(time_limit)
 
-    @mounted.get("/", dependencies=[Depends(bound.lock("report"))])
+    @mounted.get("/", dependencies=[Depends(coordinator.lock("report"))])
     def report() -> None:
         started.set()
         finish.wait(PATIENCE)

@@ -41,24 +41,24 @@ def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) ->
 
 
 def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Client) -> None:
-    asked = threading.Event()
-    answer = threading.Event()
+    called = threading.Event()
+    may_respond = threading.Event()
 
     def ready() -> bool:
-        first = not asked.is_set()
-        asked.set()
-        return not first or answer.wait(20)
+        first = not called.is_set()
+        called.set()
+        return not first or may_respond.wait(20)
 
     with serving(ready=ready) as old, serving(ready=lambda: False) as new:
         registration = coord_client.register("orders", old).open()
         with channel("orders") as orders:
             check = orders.unary_unary(CHECK)
             slow = check.future(b"")
-            assert asked.wait(20)
+            assert called.wait(20)
             coord_client.register("orders", new).open()
             registration.close()
             until(lambda: check(b"") == NOT_SERVING, "the new instance gets the calls")
-            answer.set()
+            may_respond.set()
             assert slow.result(20) == SERVING
 
 
@@ -139,7 +139,7 @@ async def test_waiting_for_ready_follows_the_service_in_asyncio(unregistered_add
             await check(b"", wait_for_ready=True, timeout=0.2)
         async with client.register("orders", unregistered_address):
             await orders.channel_ready()
-            assert [await unary, *[each async for each in stream]] == [SERVING, SERVING]
+            assert [await unary, *[response async for response in stream]] == [SERVING, SERVING]
 
 
 def test_options_reach_grpc(coord_client: coord.Client) -> None:

@@ -45,7 +45,7 @@ class Send(Protocol):
     def __call__(self, method: str, url: str = URL, timeout: float = 20) -> str: ...
 
 
-class Shop(ThreadingHTTPServer):
+class Instance(ThreadingHTTPServer):
     """Responds to requests, or reads them and closes the connection."""
 
     host = "127.0.0.1"
@@ -63,7 +63,7 @@ class Shop(ThreadingHTTPServer):
         return f"127.0.0.1:{self.server_port}"
 
 
-class Ipv6Shop(Shop):
+class Ipv6Instance(Instance):
     address_family = socket.AF_INET6
     host = "::1"
 
@@ -75,7 +75,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
-        assert isinstance(self.server, Shop)
+        assert isinstance(self.server, Instance)
         self.server.received.append(f"{self.command} {self.path} {self.headers['Host']} {body}".strip())
         if self.server.answers:
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
@@ -83,17 +83,17 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def good() -> Iterator[Shop]:
-    with Shop() as shop:
-        yield shop
-        shop.shutdown()
+def good() -> Iterator[Instance]:
+    with Instance() as instance:
+        yield instance
+        instance.shutdown()
 
 
 @pytest.fixture
-def broken() -> Iterator[Shop]:
-    with Shop(answers=False) as shop:
-        yield shop
-        shop.shutdown()
+def broken() -> Iterator[Instance]:
+    with Instance(answers=False) as instance:
+        yield instance
+        instance.shutdown()
 
 
 @pytest.fixture(scope="module")
@@ -173,28 +173,30 @@ def send(request: pytest.FixtureRequest, authority: Authority, coord_client: coo
 
 @pytest.mark.skipif(not has_ipv6(), reason="needs IPv6")
 def test_an_instance_may_have_an_ipv6_address(coord_client: coord.Client, send: Send) -> None:
-    with Ipv6Shop() as shop:
+    with Ipv6Instance() as instance:
         try:
-            coord_client.register("orders", f"[::1]:{shop.server_port}").open()
+            coord_client.register("orders", f"[::1]:{instance.server_port}").open()
             assert send("GET") == "ok"
         finally:
-            shop.shutdown()
-    assert shop.received == ["GET /7?all=yes orders.coord.internal apples"]
+            instance.shutdown()
+    assert instance.received == ["GET /7?all=yes orders.coord.internal apples"]
 
 
-def test_requests_arrive_as_they_were_sent(send: Send, coord_client: coord.Client, good: Shop) -> None:
+def test_requests_arrive_as_they_were_sent(send: Send, coord_client: coord.Client, good: Instance) -> None:
     coord_client.register("orders", good.address).open()
     assert send("PUT") == "ok"
     assert good.received == ["PUT /7?all=yes orders.coord.internal apples"]
 
 
-def test_a_post_is_sent_again_if_there_was_no_connection(send: Send, coord_client: coord.Client, good: Shop) -> None:
+def test_a_post_is_sent_again_if_there_was_no_connection(
+    send: Send, coord_client: coord.Client, good: Instance
+) -> None:
     coord_client.register("orders", NOT_LISTENING).open()
     coord_client.register("orders", good.address).open()
     assert [send("POST") for _ in range(4)] == ["ok"] * 4
 
 
-def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: Shop, broken: Shop) -> None:
+def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: Instance, broken: Instance) -> None:
     coord_client.register("orders", good.address).open()
     coord_client.register("orders", broken.address).open()
     for _ in range(4):
@@ -205,7 +207,7 @@ def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: 
 
 
 def test_a_put_is_sent_again_if_the_connection_broke(
-    send: Send, coord_client: coord.Client, good: Shop, broken: Shop
+    send: Send, coord_client: coord.Client, good: Instance, broken: Instance
 ) -> None:
     coord_client.register("orders", good.address).open()
     coord_client.register("orders", broken.address).open()
@@ -214,7 +216,7 @@ def test_a_put_is_sent_again_if_the_connection_broke(
     assert good.received[-1] == broken.received[-1]
 
 
-def test_an_instance_that_hangs_is_ejected(send: Send, coord_client: coord.Client, good: Shop) -> None:
+def test_an_instance_that_hangs_is_ejected(send: Send, coord_client: coord.Client, good: Instance) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel accepts connections, and nothing reads them
         coord_client.register("orders", f"127.0.0.1:{hanging.getsockname()[1]}").open()
         with pytest.raises(TIMEOUTS):
@@ -231,7 +233,7 @@ def succeeds(send: Send) -> bool:
 
 
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
-def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Client, good: Shop) -> None:
+def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Client, good: Instance) -> None:
     coord_client.register("orders", good.address).open()
     with requests.Session() as session:
         session.mount("http://", Adapter())
@@ -274,13 +276,13 @@ def test_an_instance_has_the_certificate_of_its_service(
 ) -> None:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("orders", "subjectAltName=DNS:orders.coord.internal"))
-    with Shop(tls=tls) as shop:
-        coord_client.register("orders", shop.address).open()
-        coord_client.register("bills", shop.address).open()
+    with Instance(tls=tls) as instance:
+        coord_client.register("orders", instance.address).open()
+        coord_client.register("bills", instance.address).open()
         with pytest.raises(FAILURES, match=r"not valid for 'bills\.coord\.internal'"):
             send("POST", SAFE_URL.replace("orders", "bills"))
         assert send("POST", SAFE_URL) == "ok"
-        shop.shutdown()
+        instance.shutdown()
 
 
 def test_an_instance_with_a_url_is_named_in_the_error(coord_client: coord.Client, send: Send) -> None:

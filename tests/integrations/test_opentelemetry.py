@@ -38,7 +38,7 @@ def test_calls_are_children_of_the_callers_span(tracer, spans):
         client.put("secret", "xyzzy")
         with pytest.raises(coord.RequestRefused):
             client.put("secret", "xyzzy", lease=7)
-    put, refused = [each for each in spans.get_finished_spans() if each.name == "Put"]
+    put, refused = [span for span in spans.get_finished_spans() if span.name == "Put"]
     assert put.parent.span_id == request.get_span_context().span_id
     assert request.start_time <= put.start_time < put.end_time <= request.end_time
     assert put.attributes["db.system.name"] == "etcd"
@@ -61,7 +61,7 @@ def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
 def test_lease_renewals_are_no_traces(tracer, spans, reader):
     with coord.connect("memory://") as client:
         client.lease.keep_alive_once(client.session(ttl=10).lease)
-    assert "LeaseKeepAlive" not in {each.name for each in spans.get_finished_spans()}
+    assert "LeaseKeepAlive" not in {span.name for span in spans.get_finished_spans()}
     assert "LeaseKeepAlive" in reader.get_metrics_data().to_json()
 
 

@@ -62,7 +62,7 @@ def test_the_file_follows_the_registry(tmp_path):
     path = tmp_path / "targets.json"
 
     def addresses():
-        return [each["targets"] for each in json.loads(path.read_text())]
+        return [group["targets"] for group in json.loads(path.read_text())]
 
     with coord.connect("memory://") as client, coord.use_as_default(client):
         writer = threading.Thread(target=write_targets, args=(path, "shop"))

@@ -42,7 +42,7 @@ class Worker:
 
 
 @dataclass
-class Site:
+class Deployment:
     """A server whose user "shop" may use the namespace ``shop/``, and a way to start workers."""
 
     framework: str
@@ -88,7 +88,7 @@ class Site:
         client = coord.default_client()
         return Worker(get=app.test_client().get, probe=probe, client=client, call=lambda function: function())
 
-    def be_impatient(self) -> None:
+    def shorten_first_probe(self) -> None:
         self.monkeypatch.setattr(_readiness, "WAIT_SECONDS", 0.01)
 
     def assert_refused(self, worker: Worker) -> None:
@@ -108,9 +108,9 @@ class Site:
 
 
 @pytest.fixture(params=["fastapi", "flask"])
-def site(
+def deployment(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> Iterator[Site]:
+) -> Iterator[Deployment]:
     monkeypatch.setattr(_readiness, "WAIT_SECONDS", PATIENCE)
     with ExitStack() as stack:
         stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
@@ -127,51 +127,51 @@ def site(
 
         root = stack.enter_context(coord.connect(server.url, user="root", password="secret", timeout=PATIENCE))
         stack.callback(lambda: coord.default_client().close())
-        yield Site(request.param, server, root, stack, monkeypatch, caplog)
+        yield Deployment(request.param, server, root, stack, monkeypatch, caplog)
 
 
-def the_first_probe(site: Site) -> None:
-    assert site.start().probe() == (200, {"ready": True, "coord": "connected", "failures": 0})
-    assert site.registered() or site.framework == "flask"
+def the_first_probe(deployment: Deployment) -> None:
+    assert deployment.start().probe() == (200, {"ready": True, "coord": "connected", "failures": 0})
+    assert deployment.registered() or deployment.framework == "flask"
 
 
-def several_workers(site: Site) -> None:
-    assert [site.start().status() for _ in range(2)] == [200, 200]
-    assert len(until(site.registered, "it is registered")) == 1
+def several_workers(deployment: Deployment) -> None:
+    assert [deployment.start().status() for _ in range(2)] == [200, 200]
+    assert len(until(deployment.registered, "it is registered")) == 1
 
 
-def a_test_client_that_never_listens(site: Site) -> None:
-    assert site.start(address=":1").status() == 200
-    assert not site.registered()
+def a_test_client_that_never_listens(deployment: Deployment) -> None:
+    assert deployment.start(address=":1").status() == 200
+    assert not deployment.registered()
 
 
-def a_drained_instance(site: Site) -> None:
-    with coord.connect(site.server.url, user="root", password="secret", namespace="shop/") as client:
+def a_drained_instance(deployment: Deployment) -> None:
+    with coord.connect(deployment.server.url, user="root", password="secret", namespace="shop/") as client:
         client.drains("orders").add(ADDRESS, reason="maintenance")
-    assert site.start().status() == 200
+    assert deployment.start().status() == 200
 
 
-def a_failing_health_check(site: Site) -> None:
-    assert site.start(check=lambda: False).status() == 200
-    (key,) = until(site.registered, "it is registered")
+def a_failing_health_check(deployment: Deployment) -> None:
+    assert deployment.start(check=lambda: False).status() == 200
+    (key,) = until(deployment.registered, "it is registered")
     assert "unhealthy" in key.text
 
 
-def a_wrong_password_that_becomes_right(site: Site) -> None:
-    site.be_impatient()
-    worker = site.start(service=None, password="new")
-    site.assert_refused(worker)
+def a_wrong_password_that_becomes_right(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    worker = deployment.start(service=None, password="new")
+    deployment.assert_refused(worker)
 
-    site.root.auth.change_password("shop", "new")
+    deployment.root.auth.change_password("shop", "new")
     until(lambda: worker.status() == 200, "a retry succeeds")
 
 
-def a_wrong_password(site: Site) -> None:
-    site.be_impatient()
-    site.assert_refused(site.start(password="wrong"))
+def a_wrong_password(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    deployment.assert_refused(deployment.start(password="wrong"))
 
 
-def a_password_that_stays_wrong(site: Site) -> None:
+def a_password_that_stays_wrong(deployment: Deployment) -> None:
     pauses: list[float] = []
     sleep = _readiness.Readiness._sleep
 
@@ -179,52 +179,52 @@ def a_password_that_stays_wrong(site: Site) -> None:
         pauses.append(seconds)
         await sleep(readiness, 0.01)
 
-    site.monkeypatch.setattr(_readiness.Readiness, "_sleep", record_and_skip)
-    site.start(service=None, password="wrong").get("/another-page")
+    deployment.monkeypatch.setattr(_readiness.Readiness, "_sleep", record_and_skip)
+    deployment.start(service=None, password="wrong").get("/another-page")
 
     until(lambda: len(pauses) >= 7, "seven logins are refused")
     assert pauses[6] >= 30  # each one costs the server a slow hash
 
 
-def a_forbidden_namespace(site: Site) -> None:
-    site.be_impatient()
-    site.assert_refused(site.start(address=":1", namespace="other/"))
+def a_forbidden_namespace(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    deployment.assert_refused(deployment.start(address=":1", namespace="other/"))
 
 
-def a_user_with_few_keys_and_no_service(site: Site) -> None:
-    site.allow("shop/reports/")
-    assert site.start(service=None).status() == 200
+def a_user_with_few_keys_and_no_service(deployment: Deployment) -> None:
+    deployment.allow("shop/reports/")
+    assert deployment.start(service=None).status() == 200
 
 
-def a_refused_first_registration(site: Site) -> None:
-    site.allow("shop/", Access.READ)
-    worker = site.start()
-    if site.framework == "flask":  # which does not wait for the registration
+def a_refused_first_registration(deployment: Deployment) -> None:
+    deployment.allow("shop/", Access.READ)
+    worker = deployment.start()
+    if deployment.framework == "flask":  # which does not wait for the registration
         until(lambda: worker.status() == 503, "it is refused")
     assert worker.probe() == REFUSED
 
 
-def a_registration_that_is_refused_later(site: Site) -> None:
-    worker = site.start()
-    (key,) = until(site.registered, "it is registered")
+def a_registration_that_is_refused_later(deployment: Deployment) -> None:
+    worker = deployment.start()
+    (key,) = until(deployment.registered, "it is registered")
     assert worker.status() == 200
 
-    site.allow("shop/", Access.READ)
-    site.root.delete(key.key)
+    deployment.allow("shop/", Access.READ)
+    deployment.root.delete(key.key)
     until(lambda: worker.client._backend.keeper.check_keys() or worker.probe() == REFUSED, "it is refused")
 
 
-def the_server_is_down_at_the_start(site: Site) -> None:
-    site.be_impatient()
-    with site.server.partition():
-        worker = site.start()
+def the_server_is_down_at_the_start(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    with deployment.server.partition():
+        worker = deployment.start()
         assert worker.status() == 503
     until(lambda: worker.status() == 200, "it is ready")
 
 
-def the_server_goes_down_later(site: Site) -> None:
-    site.monkeypatch.setattr(health, "SUSPENDED_SECONDS", 0)
-    worker = site.start()
+def the_server_goes_down_later(deployment: Deployment) -> None:
+    deployment.monkeypatch.setattr(health, "SUSPENDED_SECONDS", 0)
+    worker = deployment.start()
     assert worker.status() == 200
 
     def notices_the_outage() -> bool:
@@ -232,7 +232,7 @@ def the_server_goes_down_later(site: Site) -> None:
             worker.call(lambda: worker.client.get("key", timeout=0.3))
         return not worker.client.health.ok
 
-    with site.server.partition():
+    with deployment.server.partition():
         until(notices_the_outage, "the client notices the outage")
         status, body = worker.probe()
     assert status == 200
@@ -241,7 +241,7 @@ def the_server_goes_down_later(site: Site) -> None:
     assert body["coord"] in ("suspended", "lost")
 
 
-def the_first_probe_comes_during_a_later_outage(site: Site) -> None:
+def the_first_probe_comes_during_a_later_outage(deployment: Deployment) -> None:
     confirmed = threading.Event()
     confirm_access = _readiness.Readiness.confirm_access
 
@@ -249,18 +249,18 @@ def the_first_probe_comes_during_a_later_outage(site: Site) -> None:
         await confirm_access(*arguments)
         confirmed.set()
 
-    site.monkeypatch.setattr(_readiness.Readiness, "confirm_access", confirm_and_report)
-    worker = site.start(service=None)
+    deployment.monkeypatch.setattr(_readiness.Readiness, "confirm_access", confirm_and_report)
+    worker = deployment.start(service=None)
     worker.get("/another-page")
     assert confirmed.wait(PATIENCE)
 
-    with site.server.partition():
+    with deployment.server.partition():
         assert worker.status() == 200
 
 
-def a_failed_worker(site: Site) -> None:
-    site.allow("shop/coord/services/")
-    worker = site.start()
+def a_failed_worker(deployment: Deployment) -> None:
+    deployment.allow("shop/coord/services/")
+    worker = deployment.start()
     handle = coord.queue("forbidden").consume(print).start()  # in FastAPI, on the client for blocking code
     until(lambda: not handle.running, "the worker fails")
     assert worker.probe() == (200, {"ready": True, "coord": "connected", "failures": 1})
@@ -269,8 +269,8 @@ def a_failed_worker(site: Site) -> None:
     assert worker.probe()[1]["failures"] == 0
 
 
-def a_dead_keeper(site: Site) -> None:
-    worker = site.start(service=None)
+def a_dead_keeper(deployment: Deployment) -> None:
+    worker = deployment.start(service=None)
     worker.call(worker.client.session)
     assert worker.status() == 200
 
@@ -279,8 +279,8 @@ def a_dead_keeper(site: Site) -> None:
     assert worker.probe() == (503, {"ready": False, "coord": "lost", "failures": 1})
 
 
-def leaving(site: Site) -> None:
-    worker = site.start()
+def leaving(deployment: Deployment) -> None:
+    worker = deployment.start()
     assert worker.status() == 200
 
     serving: Any = open_servings.all()[-1]
@@ -313,5 +313,5 @@ def leaving(site: Site) -> None:
         leaving,
     ],
 )
-def test_ready(site: Site, situation: Callable[[Site], None]) -> None:
-    situation(site)
+def test_ready(deployment: Deployment, situation: Callable[[Deployment], None]) -> None:
+    situation(deployment)

@@ -13,8 +13,8 @@ def declared() -> set[str]:
     project = settings["project"]
     wanted = list(project["dependencies"])
     for group in (*project["optional-dependencies"].values(), *settings["dependency-groups"].values()):
-        wanted += [each for each in group if isinstance(each, str)]
-    return {match[0].lower() for each in wanted if (match := NAME.match(each))}
+        wanted += [requirement for requirement in group if isinstance(requirement, str)]
+    return {match[0].lower() for requirement in wanted if (match := NAME.match(requirement))}
 
 
 def explained() -> dict[str, str]:
@@ -43,8 +43,12 @@ def test_no_reason_without_dependency():
 def test_floors_are_those_of_the_project():
     """For a required dependency, the cell after the name is the lowest tested version."""
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    wanted = [each for each in wanted if "python_version" not in each]  # higher floors for newer Pythons
-    floors = {match[1].lower(): match[2] for each in wanted if (match := re.match(r"([\w-]+)>=([\d.]+)", each))}
+    wanted = [
+        requirement for requirement in wanted if "python_version" not in requirement
+    ]  # higher floors for newer Pythons
+    floors = {
+        match[1].lower(): match[2] for requirement in wanted if (match := re.match(r"([\w-]+)>=([\d.]+)", requirement))
+    }
     assert len(floors) == len(wanted), "a dependency without a floor"
     stated = {name: explained()[name].split("|")[0].strip() for name in floors}
     assert stated == floors

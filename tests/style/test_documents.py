@@ -26,10 +26,10 @@ def text(name: str) -> str:
 def test_page_on_compatibility_is_complete() -> None:
     """After a change run ``python -m tests.support.compatibility``."""
     assert compatibility.PAGE.read_text(encoding="utf-8") == compatibility.document()
-    for each in DIFFERENCES:
-        assert set(each.about) <= set(METHODS) | set(compatibility.PATHS)
-        assert bool(each.about) == (each.answer("bundled") != each.answer("etcd37")), (
-            f"{each.case} needs an `about` if and only if the bundled server differs from etcd 3.7"
+    for difference in DIFFERENCES:
+        assert set(difference.about) <= set(METHODS) | set(compatibility.PATHS)
+        assert bool(difference.about) == (difference.answer("bundled") != difference.answer("etcd37")), (
+            f"{difference.case} needs an `about` if and only if the bundled server differs from etcd 3.7"
         )
 
 

@@ -78,7 +78,7 @@ def test_the_command_loads_only_what_it_runs():
     assert not loaded_by("import coord.cli.main, coord.cli.kv") & unused
 
 
-def test_import_says_nothing():
+def test_import_prints_nothing():
     """There are no warnings on any supported protobuf or grpc runtime."""
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", "import coord, coord.server.__main__, coord._wire.rpc_pb2"],

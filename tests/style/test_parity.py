@@ -15,7 +15,7 @@ SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox"}
 RENAMED = {"__enter__": "__aenter__", "__exit__": "__aexit__", "__iter__": "__aiter__", "__next__": "__anext__"}
 
 
-def twins() -> list[tuple[str, str]]:
+def class_pairs() -> list[tuple[str, str]]:
     """Classes `AsyncX` that have a class `X` in the same module."""
     found = []
     for source in library():
@@ -63,12 +63,17 @@ def parameters(value: Any) -> list[tuple[str, Any, Any, str]] | None:
     if not callable(value):
         return None
     return [
-        (each.name, each.kind, None if callable(each.default) else each.default, type_of(each.annotation))
-        for each in inspect.signature(value).parameters.values()
+        (
+            parameter.name,
+            parameter.kind,
+            None if callable(parameter.default) else parameter.default,
+            type_of(parameter.annotation),
+        )
+        for parameter in inspect.signature(value).parameters.values()
     ]
 
 
-def drift(blocking: type, asynchronous: type) -> list[str]:
+def differences(blocking: type, asynchronous: type) -> list[str]:
     one = surface(blocking)
     other = surface(asynchronous)
     pair = f"{blocking.__name__} / {asynchronous.__name__}"
@@ -79,13 +84,13 @@ def drift(blocking: type, asynchronous: type) -> list[str]:
     return offences
 
 
-def test_twins_have_the_same_names_and_signatures():
-    pairs = twins()
+def test_blocking_and_asyncio_classes_have_the_same_names_and_signatures():
+    pairs = class_pairs()
     assert (
         "coord.recipes._base.ownership.guard:BlockGuard",
         "coord.recipes._base.ownership.guard:AsyncBlockGuard",
     ) in pairs
-    report([offence for one, other in pairs for offence in drift(load(one), load(other))])
+    report([offence for one, other in pairs for offence in differences(load(one), load(other))])
 
 
 def test_the_rule_can_fail():
@@ -108,6 +113,6 @@ def test_the_rule_can_fail():
     class E:
         async def f(self, x, *, timeout=1): ...
 
-    assert not drift(A, B)
+    assert not differences(A, B)
     for other in (C, D, E):
-        assert len(drift(A, other)) == 1
+        assert len(differences(A, other)) == 1

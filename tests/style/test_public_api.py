@@ -31,7 +31,7 @@ def test_both_interfaces_have_the_same_few_names():
     assert len(exported(coord)) <= 90
 
 
-def test_only_public_modules_lie_loose():
+def test_only_public_modules_are_at_the_top_of_the_package():
     loose = {path.stem for path in Path(coord.__file__).parent.glob("*.py")}
     assert loose == {"__init__", "__main__", "aio", "errors", "events", "ops", "types"}
 
@@ -47,31 +47,33 @@ def test_recipes_are_real_functions(module):
 
 def test_every_class_of_a_recipe_can_be_imported():
     functions = [
-        each for module in (coord, coord.aio) for each in exported(module).values() if inspect.isfunction(each)
+        value for module in (coord, coord.aio) for value in exported(module).values() if inspect.isfunction(value)
     ]
-    results = {inspect.signature(each).return_annotation for each in functions if "_api" in each.__module__}
-    importable = {each.__name__ for module in MODULES for each in exported(module).values() if inspect.isclass(each)}
+    results = {inspect.signature(function).return_annotation for function in functions if "_api" in function.__module__}
+    importable = {value.__name__ for module in MODULES for value in exported(module).values() if inspect.isclass(value)}
     assert {name for name in results if name.isidentifier() and name != "Result"} <= importable
 
 
 def callables(module: types.ModuleType) -> dict[str, object]:
-    found = {name: each for name, each in exported(module).items() if inspect.isfunction(each) or inspect.isclass(each)}
+    found = {
+        name: value for name, value in exported(module).items() if inspect.isfunction(value) or inspect.isclass(value)
+    }
     for name, owner in list(found.items()):
         methods = inspect.getmembers(owner, inspect.isfunction) if inspect.isclass(owner) else []
-        found |= {f"{name}.{method}": each for method, each in methods if not method.startswith("_")}
+        found |= {f"{name}.{method}": value for method, value in methods if not method.startswith("_")}
     return dict(found)
 
 
 @pytest.mark.parametrize("module", MODULES)
 def test_functions_classes_and_methods_have_docstrings(module):
-    report([name for name, each in callables(module).items() if not inspect.getdoc(each)])
+    report([name for name, value in callables(module).items() if not inspect.getdoc(value)])
 
 
 @pytest.mark.parametrize("module", MODULES)
 def test_durations_have_a_unit(module):
     docstrings = {
-        name: inspect.getdoc(each) or ""
-        for name, each in callables(module).items()
-        if inspect.isfunction(each) and "Duration" in str(inspect.signature(each))
+        name: inspect.getdoc(value) or ""
+        for name, value in callables(module).items()
+        if inspect.isfunction(value) and "Duration" in str(inspect.signature(value))
     }
     report([name for name, text in docstrings.items() if not re.search(r"[Ss]econds|See `coord\.", text)])

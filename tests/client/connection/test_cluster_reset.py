@@ -10,7 +10,7 @@ from coord._client.connection.cluster_reset import Mark, ResetDetector
 from coord.errors import ClusterReset
 
 
-def answer(
+def see_response(
     detector: ResetDetector,
     revision: int,
     *,
@@ -24,83 +24,83 @@ def answer(
 
 def test_a_lower_revision_is_reported_once() -> None:
     detector = ResetDetector()
-    answer(detector, 9)
+    see_response(detector, 9)
     with pytest.raises(ClusterReset) as caught:
-        answer(detector, 3)
+        see_response(detector, 3)
     assert caught.value.revision == 3
     assert caught.value.seen_revision == 9
     assert detector.mark == (1, 3, 2)
-    answer(detector, 3)
-    answer(detector, 4)
+    see_response(detector, 3)
+    see_response(detector, 4)
 
 
-def test_a_lower_term() -> None:
+def test_a_lower_term_is_a_reset() -> None:
     """Same cluster ID, higher revision: a server that restarted on an empty disk and has since been written to."""
     detector = ResetDetector()
-    answer(detector, 9, term=7)
+    see_response(detector, 9, term=7)
     with pytest.raises(ClusterReset, match="term 2"):
-        answer(detector, 50, term=2)
+        see_response(detector, 50, term=2)
 
 
-def test_another_cluster() -> None:
+def test_another_cluster_id_is_a_reset() -> None:
     detector = ResetDetector()
-    answer(detector, 9)
+    see_response(detector, 9)
     with pytest.raises(ClusterReset, match="another cluster") as caught:
-        answer(detector, 100, cluster=2, linear=False)
+        see_response(detector, 100, cluster=2, linear=False)
     assert caught.value.cluster_id == 2
     assert caught.value.expected_cluster_id == 1
-    answer(detector, 5, cluster=2)
+    see_response(detector, 5, cluster=2)
 
 
 def test_serializable_responses_may_be_old() -> None:
     detector = ResetDetector()
-    answer(detector, 9)
-    answer(detector, 3, linear=False)
-    answer(detector, 0, cluster=0, term=0, linear=False)
+    see_response(detector, 9)
+    see_response(detector, 3, linear=False)
+    see_response(detector, 0, cluster=0, term=0, linear=False)
     assert detector.mark[1] == 9
-    answer(detector, 20, linear=False)
+    see_response(detector, 20, linear=False)
     assert detector.mark[1] == 9
 
 
 def test_concurrent_responses_arrive_in_any_order() -> None:
     detector = ResetDetector()
-    answer(detector, 5)
+    see_response(detector, 5)
     early = detector.mark
-    answer(detector, 9, sent=early)
-    answer(detector, 6, sent=early)
+    see_response(detector, 9, sent=early)
+    see_response(detector, 6, sent=early)
     assert detector.mark[1] == 9
     with pytest.raises(ClusterReset):
-        answer(detector, 4, sent=early)
+        see_response(detector, 4, sent=early)
 
 
 def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
     detector = ResetDetector()
-    answer(detector, 9)
+    see_response(detector, 9)
     early = detector.mark
     with pytest.raises(ClusterReset):
-        answer(detector, 1, sent=early, cluster=2)
-    answer(detector, 1, sent=early, cluster=2)
-    answer(detector, 2, cluster=2)
+        see_response(detector, 1, sent=early, cluster=2)
+    see_response(detector, 1, sent=early, cluster=2)
+    see_response(detector, 2, cluster=2)
     assert detector.mark[0] == 1
 
 
 def test_many_threads_report_a_loss_once() -> None:
     detector = ResetDetector()
-    answer(detector, 9)
+    see_response(detector, 9)
     early = detector.mark
     reported: list[ClusterReset] = []
     detector.on_lost(reported.append)
     raised = []
     start = threading.Barrier(8)
 
-    def late() -> None:
+    def see_late_response() -> None:
         start.wait()
         try:
-            answer(detector, 1, sent=early)
+            see_response(detector, 1, sent=early)
         except ClusterReset as error:
             raised.append(error)
 
-    threads = [threading.Thread(target=late) for _ in range(8)]
+    threads = [threading.Thread(target=see_late_response) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -111,13 +111,13 @@ def test_many_threads_report_a_loss_once() -> None:
 def test_listeners() -> None:
     detector = ResetDetector()
     reported: list[ClusterReset] = []
-    forget = detector.on_lost(reported.append)
-    answer(detector, 9)
+    remove_listener = detector.on_lost(reported.append)
+    see_response(detector, 9)
     detector.reset(ClusterReset("a watch is ahead of its server"))
-    assert [str(each) for each in reported] == ["a watch is ahead of its server"]
-    answer(detector, 1)
-    forget()
-    forget()
+    assert [str(error) for error in reported] == ["a watch is ahead of its server"]
+    see_response(detector, 1)
+    remove_listener()
+    remove_listener()
     detector.reset(ClusterReset("again"))
     assert len(reported) == 1
     assert detector.mark[0] == 2

@@ -33,13 +33,13 @@ def closing(*, write: bool) -> tuple[Core, Attempts]:
 
 
 @pytest.mark.parametrize(("write", "sent"), [(True, False), (False, True), (False, False)])
-def test_anything_else_ended_with_the_client(write: bool, sent: bool) -> None:
+def test_a_read_or_an_unsent_write_raises_closed_error_during_close(write: bool, sent: bool) -> None:
     core, pending = closing(write=write)
     with pytest.raises(ClosedError):
         core.failed(pending, TransportError(CUT_OFF, sent=sent))
 
 
-def answered(core: Core, cluster: int, pinned: Endpoint | None) -> None:
+def simulate_response(core: Core, cluster: int, pinned: Endpoint | None) -> None:
     """Simulate a status response from this cluster."""
     pending = core.begin(Call(methods.STATUS, None, id), None, once=False, pinned=pinned)
     response = methods.STATUS.response()
@@ -50,30 +50,30 @@ def answered(core: Core, cluster: int, pinned: Endpoint | None) -> None:
 def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     """Regression: a health check with a wrong address caused the client to lose all its locks."""
     core = Core(Settings((ENDPOINT,)), None)
-    answered(core, 1, None)
-    answered(core, 2, Endpoint("b:1"))
-    answered(core, 1, ENDPOINT)
+    simulate_response(core, 1, None)
+    simulate_response(core, 2, Endpoint("b:1"))
+    simulate_response(core, 1, ENDPOINT)
     assert core.reset_detector.mark[0] == 0
 
 
-def test_the_status_of_an_endpoint_of_ones_own_does() -> None:
+def test_the_status_of_another_cluster_at_a_configured_endpoint_is_a_reset() -> None:
     core = Core(Settings((ENDPOINT,)), None)
-    answered(core, 1, None)
+    simulate_response(core, 1, None)
     with pytest.raises(ClusterReset, match="another cluster"):
-        answered(core, 2, ENDPOINT)
+        simulate_response(core, 2, ENDPOINT)
 
 
 def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> None:
     core = Core(Settings((ENDPOINT,)), None)
-    answered(core, 2, Endpoint("b:1"))
-    answered(core, 1, None)
+    simulate_response(core, 2, Endpoint("b:1"))
+    simulate_response(core, 1, None)
     assert core.reset_detector.mark[0] == 0
 
 
 # --- what is logged when nobody answers
 
 
-class Asking:
+class OutageLog:
     """A client with a fake clock, and its log messages."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
@@ -96,60 +96,60 @@ class Asking:
             self.clock.advance(1)
 
     @property
-    def said(self) -> list[str]:
+    def messages(self) -> list[str]:
         log_queue.flush(PATIENCE)
         # A client that an earlier test left open can log its own outage at any time.
         return [message for message in self._caplog.messages if "a:1" in message]
 
 
 @pytest.fixture
-def asking(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Asking:
+def outage(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> OutageLog:
     caplog.set_level("INFO", "coord.connection")
-    return Asking(monkeypatch, caplog)
+    return OutageLog(monkeypatch, caplog)
 
 
-def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
+def test_an_outage_is_logged_once_and_its_end_once(outage: OutageLog) -> None:
     """Regression: a lock without a timeout waited forever and logged nothing."""
-    asking.fail_for(3)
-    assert not asking.said, "an outage as short as a restart must not be logged"
-    asking.fail_for(60)
-    assert asking.said == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
-    asking.clock.advance(3600)  # no calls during this time
-    asking.fail_for(60)
-    assert len(asking.said) == 1, "it is the same outage"
+    outage.fail_for(3)
+    assert not outage.messages, "an outage as short as a restart must not be logged"
+    outage.fail_for(60)
+    assert outage.messages == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
+    outage.clock.advance(3600)  # no calls during this time
+    outage.fail_for(60)
+    assert len(outage.messages) == 1, "it is the same outage"
     for _ in range(2):
-        answered(asking.core, 1, None)
-    assert asking.said[1:] == ["a:1, b:1 is responding again after 3723 s"]
-    asking.fail_for(60)
-    assert len(asking.said) == 3, "the next one is logged again"
-    asking.core.heard()  # a watch response
-    assert len(asking.said) == 4
+        simulate_response(outage.core, 1, None)
+    assert outage.messages[1:] == ["a:1, b:1 is responding again after 3723 s"]
+    outage.fail_for(60)
+    assert len(outage.messages) == 3, "the next one is logged again"
+    outage.core.heard()  # a watch response
+    assert len(outage.messages) == 4
 
 
-def test_an_outage_is_reported_once_for_all_connections_of_a_client(asking: Asking) -> None:
-    keepers = Core(asking.core.settings, asking.core.reset_detector)
+def test_an_outage_is_reported_once_for_all_connections_of_a_client(outage: OutageLog) -> None:
+    keeper_core = Core(outage.core.settings, outage.core.reset_detector)
     for _ in range(10):
-        asking.fail()
-        asking.fail(core=keepers)
-        asking.clock.advance(1)
-    assert len(asking.said) == 1
+        outage.fail()
+        outage.fail(core=keeper_core)
+        outage.clock.advance(1)
+    assert len(outage.messages) == 1
 
 
-def test_rare_calls_that_all_fail_are_an_outage(asking: Asking) -> None:
+def test_rare_calls_that_all_fail_are_an_outage(outage: OutageLog) -> None:
     """Regression: a web service reported ready although every request failed after a second."""
-    asking.fail()
-    asking.clock.advance(60)
-    asking.fail()
-    assert asking.core.reset_detector.monitor.health.state is ConnectionState.SUSPENDED
+    outage.fail()
+    outage.clock.advance(60)
+    outage.fail()
+    assert outage.core.reset_detector.monitor.health.state is ConnectionState.SUSPENDED
 
 
-def test_a_member_that_is_unreachable_is_not_an_outage(asking: Asking) -> None:
+def test_a_member_that_is_unreachable_is_not_an_outage(outage: OutageLog) -> None:
     for _ in range(10):
-        asking.fail_for(2)
-        answered(asking.core, 1, None)
-        asking.fail_for(2)
-        asking.fail(status=statuses.COMPACTED)  # a rejection counts as a response
+        outage.fail_for(2)
+        simulate_response(outage.core, 1, None)
+        outage.fail_for(2)
+        outage.fail(status=statuses.COMPACTED)  # a rejection counts as a response
     for _ in range(10):
-        asking.fail(pinned=ENDPOINT)
-        asking.clock.advance(1)
-    assert not asking.said
+        outage.fail(pinned=ENDPOINT)
+        outage.clock.advance(1)
+    assert not outage.messages

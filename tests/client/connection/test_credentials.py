@@ -17,7 +17,7 @@ def jwt(**claims: object) -> str:
     return f"eyJhbGciOiJIUzI1NiJ9.{body}.c2ln"
 
 
-def test_use_keeps_a_simple_token_young() -> None:
+def test_a_simple_token_does_not_expire_while_it_is_used() -> None:
     login = Login("me", "x")
     login.accepted("abc.1", 0.0, 1000.0)
     for number in range(1, 20):
@@ -33,7 +33,7 @@ def test_jwt_is_renewed_before_it_ends_however_much_it_is_used() -> None:
     assert login.needed(271.0)
 
 
-def test_server_whose_clock_is_behind() -> None:
+def test_a_token_of_a_server_whose_clock_is_behind_is_used() -> None:
     """Its tokens appear to expire immediately; fetching a new one for each call would loop forever."""
     login = Login("me", "x")
     login.accepted(jwt(exp=900), 0.0, 1000.0)

@@ -28,25 +28,25 @@ from tests.client.answering import Answering, Connection
 from tests.support.authority import Authority
 from tests.support.waiting import in_thread
 
-Ask = Callable[[Endpoint, Tls | None, bytes], Any]
+Send = Callable[[Endpoint, Tls | None, bytes], Any]
 PATH = "/service/Method"
 
 
 def in_a_thread(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
-    calls = Pool(endpoint, ContextCache(tls))
+    pool = Pool(endpoint, ContextCache(tls))
     try:
-        return calls.call(PATH, message, now() + 20, ())
+        return pool.call(PATH, message, now() + 20, ())
     finally:
-        calls.close()
+        pool.close()
 
 
 def in_a_task(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
     async def main() -> Any:
-        calls = AsyncPool(endpoint, ContextCache(tls))
+        pool = AsyncPool(endpoint, ContextCache(tls))
         try:
-            return await calls.call(PATH, message, now() + 20, ())
+            return await pool.call(PATH, message, now() + 20, ())
         finally:
-            calls.close()
+            pool.close()
 
     return asyncio.run(main())
 
@@ -79,19 +79,19 @@ def serving(
         server.close()
 
 
-def test_calls(ask: Ask, authority: Authority) -> None:
+def test_calls(ask: Send, authority: Authority) -> None:
     """Covers messages that span many records, and certificates passed as strings."""
-    given = authority.tls()
-    assert isinstance(given.ca, Path)
-    assert isinstance(given.cert, Path)
-    assert isinstance(given.key, Path)
-    text = Tls(ca=given.ca.read_bytes(), cert=given.cert.read_bytes(), key=given.key.read_bytes())
+    from_files = authority.tls()
+    assert isinstance(from_files.ca, Path)
+    assert isinstance(from_files.cert, Path)
+    assert isinstance(from_files.key, Path)
+    from_bytes = Tls(ca=from_files.ca.read_bytes(), cert=from_files.cert.read_bytes(), key=from_files.key.read_bytes())
     with serving(
         authority.issue("server"),
         clients=authority.ca,
         answer=lambda connection, stream_id: connection.say(stream_id, b"x" * 300_000),
     ) as server:
-        for tls in (given, text):
+        for tls in (from_files, from_bytes):
             assert ask(server.endpoint, tls, b"y" * 60_000) == b"x" * 300_000
 
 
@@ -103,7 +103,7 @@ def test_calls(ask: Ask, authority: Authority) -> None:
         ("no certificate", "does not accept the client's certificate: .*certificate required"),
     ],
 )
-def test_rejected_certificates(ask: Ask, authority: Authority, mistake: str, message: str) -> None:
+def test_rejected_certificates(ask: Send, authority: Authority, mistake: str, message: str) -> None:
     """Retrying does not help, so the error is raised immediately."""
     names = "subjectAltName=DNS:other.test" if mistake == "another host" else "subjectAltName=IP:127.0.0.1"
     clients = authority.ca if mistake == "no certificate" else None
@@ -115,14 +115,14 @@ def test_rejected_certificates(ask: Ask, authority: Authority, mistake: str, mes
         assert not caught.value.sent
 
 
-def test_a_server_without_tls(ask: Ask) -> None:
+def test_a_server_without_tls(ask: Send) -> None:
     server = Answering()
     with pytest.raises(TransportError, match="does not speak TLS; use http://"):
         ask(Endpoint(server.address, secure=True), None, b"")
     server.close()
 
 
-def test_a_server_that_closes_the_connection_as_a_plain_etcd_does(ask: Ask) -> None:
+def test_a_server_that_closes_the_connection_as_a_plain_etcd_does(ask: Send) -> None:
     def close_after_greeting() -> None:
         connection, _ = listener.accept()
         with connection:
@@ -139,7 +139,7 @@ def test_a_server_that_closes_the_connection_as_a_plain_etcd_does(ask: Ask) -> N
 
 def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -> None:
     """Regression: a TLS shutdown went unnoticed, so the next write on the connection had an unknown outcome."""
-    ends = threading.Event()
+    test_ended = threading.Event()
 
     def serve(listener: socket.socket, context: ssl.SSLContext) -> None:
         client, _ = listener.accept()
@@ -161,7 +161,7 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
             with contextlib.suppress(ssl.SSLError):
                 tls.unwrap()
             client.sendall(outgoing.read() + b"and more")
-            ends.wait(20)
+            test_ended.wait(20)
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue("server"))
@@ -170,14 +170,14 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
         thread = threading.Thread(target=serve, args=(listener, context))
         thread.start()
         endpoint = Endpoint(f"127.0.0.1:{listener.getsockname()[1]}", secure=True)
-        calls = Pool(endpoint, ContextCache(Tls(ca=authority.ca)))
+        pool = Pool(endpoint, ContextCache(Tls(ca=authority.ca)))
         with contextlib.suppress(TransportError):
-            calls.connect(now() + 20)
-        ends.wait(0.2)
-        assert calls._take() is None, "the connection is not used again"
-        ends.set()
+            pool.connect(now() + 20)
+        test_ended.wait(0.2)
+        assert pool._take() is None, "the connection is not used again"
+        test_ended.set()
         thread.join()
-        calls.close()
+        pool.close()
 
 
 def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authority, tmp_path: Path) -> None:
@@ -185,13 +185,13 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
     ca = tmp_path / "ca.pem"
     ca.write_bytes(Authority(tmp_path / "old").ca.read_bytes())
     with serving(authority.issue("server")) as server:
-        calls = Pool(server.endpoint, ContextCache(Tls(ca=ca)))
+        pool = Pool(server.endpoint, ContextCache(Tls(ca=ca)))
         with pytest.raises(TransportError, match="not trusted"):
-            calls.call(PATH, b"", now() + 20, ())
+            pool.call(PATH, b"", now() + 20, ())
         ca.write_bytes(authority.ca.read_bytes())
         os.utime(ca, ns=(1, 1))  # some file systems have coarse timestamps
-        assert calls.call(PATH, b"", now() + 20, ()) == b""
-        calls.close()
+        assert pool.call(PATH, b"", now() + 20, ()) == b""
+        pool.close()
 
 
 def test_regular_files_need_no_temporary_directory(

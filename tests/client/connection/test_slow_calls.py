@@ -79,11 +79,11 @@ class Member:
 
 @pytest.fixture
 def member(monkeypatch: pytest.MonkeyPatch) -> Member:
-    made = Member()
+    member = Member()
     for module in ("http2.checks", "connection.failover", "_blocking.connection.failover"):
-        monkeypatch.setattr(f"coord._client.{module}.now", lambda: made.now)
-    monkeypatch.setattr(Failover, "_switch", lambda _: made.search())
-    return made
+        monkeypatch.setattr(f"coord._client.{module}.now", lambda: member.now)
+    monkeypatch.setattr(Failover, "_switch", lambda _: member.search())
+    return member
 
 
 @pytest.mark.parametrize(("writes", "kind"), [(True, "leader"), (False, "health")])

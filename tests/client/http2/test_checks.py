@@ -42,9 +42,9 @@ class Member:
 
 @pytest.fixture
 def member(monkeypatch: pytest.MonkeyPatch) -> Member:
-    made = Member()
-    monkeypatch.setattr(checks, "now", lambda: made.now)
-    return made
+    member = Member()
+    monkeypatch.setattr(checks, "now", lambda: member.now)
+    return member
 
 
 @pytest.mark.parametrize("calls", [1, 100])

@@ -21,11 +21,11 @@ from coord._core.waiting import Mailbox
 Dial = Callable[[str], socket.socket]
 
 
-def looked_up(address: Address) -> list[dialing.SocketAddress]:
+def resolve(address: Address) -> list[dialing.SocketAddress]:
     box = Mailbox()
-    while (places := address.look(box)) is None:
+    while (addresses := address.look(box)) is None:
         assert box.wait(20)
-    return places
+    return addresses
 
 
 def reason(error: OSError) -> str:
@@ -34,12 +34,12 @@ def reason(error: OSError) -> str:
 
 def in_a_thread(address: str) -> socket.socket:
     connection = PooledConnection(Exchange())
-    connection._dial(looked_up(Address(address)), now() + 20)
+    connection._dial(resolve(Address(address)), now() + 20)
     return connection._socket.dup()  # the connection closes the original
 
 
 def in_a_task(address: str) -> socket.socket:
-    return asyncio.run(transport_asyncio._dial(looked_up(Address(address)), now() + 20))
+    return asyncio.run(transport_asyncio._dial(resolve(Address(address)), now() + 20))
 
 
 @pytest.fixture(params=[in_a_thread, in_a_task])
@@ -53,46 +53,48 @@ def port() -> Iterator[int]:
         yield listening.getsockname()[1]
 
 
-class Names:
+class FakeResolver:
     """Fake DNS records. Resolving `slow.test` blocks until `go`."""
 
-    def __init__(self, known: Callable[..., Any]) -> None:
+    def __init__(self, real_look_up: Callable[..., Any]) -> None:
         self.found: dict[str, list[str]] = {}
-        self.go = threading.Event()
-        self.asked = 0
-        self._known = known
+        self.release = threading.Event()
+        self.lookups = 0
+        self._real_look_up = real_look_up
 
     def look_up(self, host: str, port: str, *_: Any, **options: Any) -> Any:
         if options.get("flags"):
-            return self._known(host, port, **options)
+            return self._real_look_up(host, port, **options)
         host.encode("idna")  # like the real resolver
-        self.asked += 1
+        self.lookups += 1
         if host == "slow.test":
-            self.go.wait(20)
+            self.release.wait(20)
         if host not in self.found:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [each for place in self.found[host] for each in self._known(place, port, type=socket.SOCK_STREAM)]
+        return [
+            result for place in self.found[host] for result in self._real_look_up(place, port, type=socket.SOCK_STREAM)
+        ]
 
 
 @pytest.fixture
-def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[Names]:
-    made = Names(socket.getaddrinfo)
-    monkeypatch.setattr(socket, "getaddrinfo", made.look_up)
-    yield made
-    made.go.set()
+def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeResolver]:
+    names = FakeResolver(socket.getaddrinfo)
+    monkeypatch.setattr(socket, "getaddrinfo", names.look_up)
+    yield names
+    names.release.set()
 
 
 def test_connect(dialled: Dial, port: int) -> None:
-    with dialled(f"127.0.0.1:{port}") as made:
-        assert made.getpeername() == ("127.0.0.1", port)
-        assert not made.getblocking()
-        assert made.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+    with dialled(f"127.0.0.1:{port}") as connection:
+        assert connection.getpeername() == ("127.0.0.1", port)
+        assert not connection.getblocking()
+        assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-def test_a_host_whose_first_address_does_not_answer(dialled: Dial, port: int, names: Names) -> None:
+def test_a_host_whose_first_address_does_not_answer(dialled: Dial, port: int, names: FakeResolver) -> None:
     names.found["host.test"] = ["127.0.0.2", "127.0.0.1"]
-    with dialled(f"host.test:{port}") as made:
-        assert made.getpeername() == ("127.0.0.1", port)
+    with dialled(f"host.test:{port}") as connection:
+        assert connection.getpeername() == ("127.0.0.1", port)
 
 
 def test_a_unix_socket(dialled: Dial, tmp_path: Path) -> None:
@@ -105,7 +107,7 @@ def test_a_unix_socket(dialled: Dial, tmp_path: Path) -> None:
         dialled(f"unix:{tmp_path}/s").close()
 
 
-def test_nobody_listens(dialled: Dial, port: int) -> None:
+def test_a_refused_connection(dialled: Dial, port: int) -> None:
     with pytest.raises(ConnectionRefusedError) as caught:
         dialled(f"127.0.0.2:{port}")
     assert reason(caught.value) == "Connection refused"
@@ -120,7 +122,7 @@ def test_an_unknown_host_name(dialled: Dial) -> None:
         dialled(f"{'x' * 70}.test:1")
 
 
-def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_lookup_is_shared(names: FakeResolver, monkeypatch: pytest.MonkeyPatch) -> None:
     """Later calls share the pending lookup. Otherwise a lookup slower than the call timeout would never succeed."""
     names.found["slow.test"] = ["127.0.0.1"]
     address = Address("slow.test:1")
@@ -129,16 +131,16 @@ def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) 
             PooledConnection(Exchange()).open(address, now() + 0.01)
     box = Mailbox()
     assert address.look(box) is None
-    names.go.set()
+    names.release.set()
     assert box.wait(20)
     assert address.look(box) == [(socket.AF_INET, ("127.0.0.1", 1))]
-    assert names.asked == 1
+    assert names.lookups == 1
     monkeypatch.setattr(dialing, "_LOOKUP_VALID_SECONDS", -1.0)
-    assert looked_up(address)
-    assert names.asked > 1
+    assert resolve(address)
+    assert names.lookups > 1
 
 
-def test_a_lookup_without_a_thread(names: Names, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lookup_without_a_thread(names: FakeResolver, monkeypatch: pytest.MonkeyPatch) -> None:
     """Python 3.12 cannot start threads once its exit handlers are running."""
     names.found["host.test"] = ["127.0.0.1"]
 

@@ -18,9 +18,9 @@ from coord._wire import error_mapping, frames, statuses
 from coord._wire.frames import END_HEADERS, call_headers, frame
 from coord._wire.statuses import Status
 
-BLOCK = call_headers("here:2379", "/service/Method", 5, (("token", "t"),))
-START = [(":status", "200"), ("content-type", "application/grpc")]
-WELL = [("grpc-status", "0"), ("grpc-message", "")]
+REQUEST_HEADERS = call_headers("here:2379", "/service/Method", 5, (("token", "t"),))
+RESPONSE_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
+OK_TRAILERS = [("grpc-status", "0"), ("grpc-message", "")]
 EMPTY = b"\0\0\0\0\0"
 
 
@@ -39,34 +39,36 @@ class Server:
         self.h2.initiate_connection()
         self.receive(self.client.preface())
 
-    def receive(self, said: bytes) -> None:
+    def receive(self, data: bytes) -> None:
         """Exchange data between the client and the library until neither has more to send."""
-        while said:
-            self.events += self.h2.receive_data(said)
-            said = self.client.receive(self.h2.data_to_send())
+        while data:
+            self.events += self.h2.receive_data(data)
+            data = self.client.receive(self.h2.data_to_send())
 
-    def tell(self) -> None:
+    def flush(self) -> None:
         """Deliver the library's pending output to the client."""
         self.receive(self.client.receive(self.h2.data_to_send()))
 
-    def ask(self, message: bytes = b"question") -> int:
+    def send_request(self, message: bytes = b"question") -> int:
         """Send a request from the client and return its stream ID."""
         self.request = UnaryCall()
-        self.receive(self.client.start(self.request, BLOCK, message))
-        opened = [each for each in self.events if isinstance(each, h2.events.RequestReceived)]
+        self.receive(self.client.start(self.request, REQUEST_HEADERS, message))
+        opened = [event for event in self.events if isinstance(event, h2.events.RequestReceived)]
         return opened[-1].stream_id
 
-    def answer(self, stream_id: int, body: bytes = framed(b"answer"), last: Sequence[tuple[str, str]] = WELL) -> None:
-        self.h2.send_headers(stream_id, START)
+    def answer(
+        self, stream_id: int, body: bytes = framed(b"answer"), last: Sequence[tuple[str, str]] = OK_TRAILERS
+    ) -> None:
+        self.h2.send_headers(stream_id, RESPONSE_HEADERS)
         self.h2.send_data(stream_id, body)
         self.h2.send_headers(stream_id, last, end_stream=True)
-        self.tell()
+        self.flush()
 
     def body(self, stream_id: int) -> bytes:
         return b"".join(
-            each.data
-            for each in self.events
-            if isinstance(each, h2.events.DataReceived) and each.stream_id == stream_id
+            event.data
+            for event in self.events
+            if isinstance(event, h2.events.DataReceived) and event.stream_id == stream_id
         )
 
 
@@ -74,13 +76,13 @@ def test_calls_one_after_the_other() -> None:
     server = Server()
     assert server.client.established
     for number in range(3):
-        call = server.ask(b"%d" % number)
-        assert server.body(call) == framed(b"%d" % number)
+        stream_id = server.send_request(b"%d" % number)
+        assert server.body(stream_id) == framed(b"%d" % number)
         assert server.request.answer is None
-        server.answer(call, framed(b"to %d" % number))
+        server.answer(stream_id, framed(b"to %d" % number))
         assert server.request.answer == b"to %d" % number
     assert not server.client.exhausted
-    request = next(each for each in server.events if isinstance(each, h2.events.RequestReceived))
+    request = next(event for event in server.events if isinstance(event, h2.events.RequestReceived))
     assert dict(request.headers) == {
         ":method": "POST",
         ":scheme": "http",
@@ -95,70 +97,72 @@ def test_calls_one_after_the_other() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 9, 20])
-def test_wherever_the_bytes_are_cut(size: int) -> None:
+def test_a_response_can_arrive_in_pieces_of_any_size(size: int) -> None:
     server = Server()
     for answer in (b"", b"x" * 100):
-        call = server.ask()
+        stream_id = server.send_request()
         server.h2.ping(b"12345678")
-        server.h2.send_headers(call, START)
-        server.h2.send_data(call, framed(answer), pad_length=5)
-        server.h2.send_headers(call, WELL, end_stream=True)
-        said = server.h2.data_to_send()
-        replies = b"".join(server.client.receive(said[at : at + size]) for at in range(0, len(said), size))
+        server.h2.send_headers(stream_id, RESPONSE_HEADERS)
+        server.h2.send_data(stream_id, framed(answer), pad_length=5)
+        server.h2.send_headers(stream_id, OK_TRAILERS, end_stream=True)
+        data = server.h2.data_to_send()
+        replies = b"".join(server.client.receive(data[at : at + size]) for at in range(0, len(data), size))
         assert server.request.answer == answer
         assert replies == frame(frames.PING, frames.ACK, 0, b"12345678")
 
 
-def test_a_long_request_goes_as_the_server_makes_room() -> None:
+def test_a_long_request_is_sent_as_the_window_opens() -> None:
     server = Server()
     message = bytes(range(256)) * 1000
-    call = server.ask(message)
-    assert len(server.body(call)) == frames.DEFAULT_WINDOW
+    stream_id = server.send_request(message)
+    assert len(server.body(stream_id)) == frames.DEFAULT_WINDOW
     assert not server.request.sent
     while not server.request.sent:
         server.h2.increment_flow_control_window(50_000)
-        server.tell()
-        server.h2.increment_flow_control_window(30_000, call)
-        server.tell()
-    assert server.body(call) == framed(message)
-    server.answer(call)
+        server.flush()
+        server.h2.increment_flow_control_window(30_000, stream_id)
+        server.flush()
+    assert server.body(stream_id) == framed(message)
+    server.answer(stream_id)
     assert server.request.answer == b"answer"
     assert not server.client.exhausted
 
 
-def test_room_that_the_server_changes_its_mind_about() -> None:
+def test_a_change_of_the_initial_window_applies_to_open_streams() -> None:
     server = Server()
-    call = server.ask(b"x" * 100_000)
+    stream_id = server.send_request(b"x" * 100_000)
     server.h2.increment_flow_control_window(1 << 20)
     for window in (1000, 200_000):
         server.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window})
-        server.tell()
+        server.flush()
     assert server.request.sent
-    assert len(server.body(call)) == 100_005
+    assert len(server.body(stream_id)) == 100_005
 
 
 def test_a_refusal_before_the_end_of_a_long_request() -> None:
     server = Server()
-    call = server.ask(b"x" * 100_000)
-    server.h2.send_headers(call, [*START, ("grpc-status", "8"), ("grpc-message", "too%20long")], end_stream=True)
-    server.tell()
+    stream_id = server.send_request(b"x" * 100_000)
+    server.h2.send_headers(
+        stream_id, [*RESPONSE_HEADERS, ("grpc-status", "8"), ("grpc-message", "too%20long")], end_stream=True
+    )
+    server.flush()
     assert server.request.answer == Status(statuses.RESOURCE_EXHAUSTED, "too long")
-    server.answer(server.ask())
+    server.answer(server.send_request())
     assert server.request.answer == b"answer"
 
 
-def test_a_long_answer_and_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_responses_do_not_use_up_the_connection_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "_CONNECTION_CREDIT", 100_000)
     server = Server()
     for _ in range(5):
-        call = server.ask()
+        stream_id = server.send_request()
         before = server.h2.outbound_flow_control_window
-        server.h2.send_headers(call, START)
+        server.h2.send_headers(stream_id, RESPONSE_HEADERS)
         body = framed(b"y" * 250_000)
         for at in range(0, len(body), 16384):
-            server.h2.send_data(call, body[at : at + 16384])
-        server.h2.send_headers(call, WELL, end_stream=True)
-        server.tell()
+            server.h2.send_data(stream_id, body[at : at + 16384])
+        server.h2.send_headers(stream_id, OK_TRAILERS, end_stream=True)
+        server.flush()
         assert server.request.answer == b"y" * 250_000
         assert before - server.h2.outbound_flow_control_window < 100_000
 
@@ -169,34 +173,38 @@ def test_a_long_answer_and_room_for_the_next(monkeypatch: pytest.MonkeyPatch) ->
         (framed(b"x"), [("grpc-status", "5"), ("grpc-message", "no%3a%20%c3%bc")], Status(5, "no: ü")),
         (b"", [("grpc-status", "x")], Status(statuses.UNKNOWN, "")),
         (b"", [("grpc-status", "9" * 5000)], Status(statuses.UNKNOWN, "")),
-        (b"", WELL, Status(statuses.INTERNAL, "the response has no message")),
-        (framed(b"x") + EMPTY, WELL, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
-        (b"\1\0\0\0\0", WELL, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
+        (b"", OK_TRAILERS, Status(statuses.INTERNAL, "the response has no message")),
+        (
+            framed(b"x") + EMPTY,
+            OK_TRAILERS,
+            Status(statuses.INTERNAL, "the response is compressed, or has several messages"),
+        ),
+        (b"\1\0\0\0\0", OK_TRAILERS, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
         (framed(b"x"), [("other", "x")], Status(statuses.INTERNAL, "the response ended without a status")),
     ],
 )
-def test_answers_that_are_none(body: bytes, last: list[tuple[str, str]], answer: Status) -> None:
+def test_an_invalid_response_fails_only_its_call(body: bytes, last: list[tuple[str, str]], answer: Status) -> None:
     server = Server()
-    server.answer(server.ask(), body, last)
+    server.answer(server.send_request(), body, last)
     assert server.request.answer == answer
-    server.answer(server.ask())
+    server.answer(server.send_request())
     assert server.request.answer == b"answer"
 
 
-def test_a_page_of_another_origin() -> None:
+def test_an_http_error_page_is_unavailable() -> None:
     server = Server()
-    call = server.ask()
-    server.h2.send_headers(call, [(":status", "502"), ("content-type", "text/html")])
-    server.tell()
+    stream_id = server.send_request()
+    server.h2.send_headers(stream_id, [(":status", "502"), ("content-type", "text/html")])
+    server.flush()
     assert server.request.answer == Status(statuses.UNAVAILABLE, "Received http2 header with status: 502")
-    assert any(isinstance(each, h2.events.StreamReset) for each in server.events)
+    assert any(isinstance(event, h2.events.StreamReset) for event in server.events)
 
 
-def test_hints_before_a_response() -> None:
+def test_an_informational_response_is_skipped() -> None:
     server = Server()
-    call = server.ask()
-    server.h2.send_headers(call, [(":status", "103"), ("link", "x")])
-    server.answer(call)
+    stream_id = server.send_request()
+    server.h2.send_headers(stream_id, [(":status", "103"), ("link", "x")])
+    server.answer(stream_id)
     assert server.request.answer == b"answer"
 
 
@@ -210,8 +218,8 @@ def test_hints_before_a_response() -> None:
 )
 def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     server = Server()
-    server.h2.reset_stream(server.ask(), code)
-    server.tell()
+    server.h2.reset_stream(server.send_request(), code)
+    server.flush()
     answer = server.request.answer
     assert isinstance(answer, Status)
     assert answer.code == meaning
@@ -224,18 +232,18 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
     """The other streams wait their turn, indefinitely if necessary."""
     server = Server()
     server.h2.update_settings({h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: 2})
-    server.tell()
-    asked = [UnaryCall() for _ in range(5)]
-    for request in asked:
-        server.receive(server.client.start(request, BLOCK, b""))
-    assert [request.sent for request in asked] == [True, True, False, False, False]
-    assert server.client.cancel(asked[3]) == b""
+    server.flush()
+    requests = [UnaryCall() for _ in range(5)]
+    for request in requests:
+        server.receive(server.client.start(request, REQUEST_HEADERS, b""))
+    assert [request.sent for request in requests] == [True, True, False, False, False]
+    assert server.client.cancel(requests[3]) == b""
     server.answer(1)
     server.answer(3)
-    assert [request.sent for request in asked] == [True, True, True, False, True]
-    server.receive(server.client.start(last := UnaryCall(), BLOCK, b""))
+    assert [request.sent for request in requests] == [True, True, True, False, True]
+    server.receive(server.client.start(last := UnaryCall(), REQUEST_HEADERS, b""))
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(5, frames.NO_ERROR)))
-    assert [request.answer for request in asked[2:]] == [
+    assert [request.answer for request in requests[2:]] == [
         None,
         Status(statuses.CANCELLED, "the call was cancelled"),
         error_mapping.NOT_TAKEN,
@@ -246,55 +254,55 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
 def test_open_streams_are_not_visited_when_other_calls_send() -> None:
     class Untouchable(StreamCall):
         def __getattribute__(self, name: str) -> object:
-            assert not watching, name
+            assert not must_not_be_touched, name
             return super().__getattribute__(name)
 
     server = Server()
-    watching = False
-    server.receive(server.client.start(Untouchable(open_ended=True), BLOCK, b"first"))
-    watching = True
-    server.answer(server.ask())
+    must_not_be_touched = False
+    server.receive(server.client.start(Untouchable(open_ended=True), REQUEST_HEADERS, b"first"))
+    must_not_be_touched = True
+    server.answer(server.send_request())
     assert server.request.answer == b"answer"
 
 
-def test_room_that_comes_in_small_pieces() -> None:
+def test_small_window_updates_do_not_produce_small_frames() -> None:
     """Regression: each chunk was split immediately, producing ever smaller frames."""
     server = Server()
-    asked = []
+    requests = []
     for _ in range(20):
-        server.client.start(request := UnaryCall(), BLOCK, b"x" * 60_000)
-        asked.append(request)
-    room = frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(100))
-    while not asked[-1].sent:
-        said = server.client.receive(room * 200)
-        assert len(said) <= 20_000 + 4 * frames.FRAME_BYTES
+        server.client.start(request := UnaryCall(), REQUEST_HEADERS, b"x" * 60_000)
+        requests.append(request)
+    window_update = frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(100))
+    while not requests[-1].sent:
+        data = server.client.receive(window_update * 200)
+        assert len(data) <= 20_000 + 4 * frames.FRAME_BYTES
 
 
 @pytest.mark.parametrize("size", [1, 100_000])
-def test_a_request_that_is_given_up(size: int) -> None:
+def test_a_cancelled_request_resets_its_stream(size: int) -> None:
     server = Server()
-    call = server.ask(b"x" * size)
+    stream_id = server.send_request(b"x" * size)
     server.receive(server.client.cancel(server.request))
-    resets = [each for each in server.events if isinstance(each, h2.events.StreamReset)]
-    assert [each.stream_id for each in resets] == [call]
+    resets = [event for event in server.events if isinstance(event, h2.events.StreamReset)]
+    assert [event.stream_id for event in resets] == [stream_id]
     assert server.client.cancel(server.request) == b""
-    server.client.receive(frame(frames.HEADERS, END_HEADERS, call, b"\x88"))
-    server.answer(server.ask())
+    server.client.receive(frame(frames.HEADERS, END_HEADERS, stream_id, b"\x88"))
+    server.answer(server.send_request())
     assert server.request.answer == b"answer"
 
 
-def test_a_server_that_goes() -> None:
+def test_goaway_fails_only_the_requests_that_were_not_accepted() -> None:
     """Accepted requests get a response. The rest can be retried elsewhere, even if they are not idempotent."""
     server = Server()
-    call = server.ask()
-    server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(call, frames.NO_ERROR)))
+    stream_id = server.send_request()
+    server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(stream_id, frames.NO_ERROR)))
     assert server.client.exhausted
     assert server.request.answer is None
-    server.answer(call)
+    server.answer(stream_id)
     assert server.request.answer == b"answer"
 
     server = Server()
-    server.ask()
+    server.send_request()
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(0, frames.NO_ERROR)))
     assert server.request.answer == error_mapping.NOT_TAKEN
     assert not error_mapping.lookup(error_mapping.NOT_TAKEN).maybe_applied
@@ -304,21 +312,21 @@ def test_long_headers_of_a_request() -> None:
     server = Server()
     block = call_headers("here", "/service/Method", None, (("token", "t" * 40_000),))
     server.receive(server.client.start(UnaryCall(), block, b"question"))
-    request = next(each for each in server.events if isinstance(each, h2.events.RequestReceived))
+    request = next(event for event in server.events if isinstance(event, h2.events.RequestReceived))
     assert ("token", "t" * 40_000) in request.headers
     assert server.body(1) == framed(b"question")
 
 
-def test_headers_in_parts() -> None:
+def test_trailers_can_span_several_frames() -> None:
     server = Server()
-    server.answer(server.ask(), last=[*WELL, ("much", "x" * 40_000)])
+    server.answer(server.send_request(), last=[*OK_TRAILERS, ("much", "x" * 40_000)])
     assert server.request.answer == b"answer"
 
 
 def open_stream(server: Server) -> tuple[int, StreamCall]:
     stream = StreamCall(open_ended=True)
-    server.receive(server.client.start(stream, BLOCK, None))
-    server.h2.send_headers(stream.stream_id, START)
+    server.receive(server.client.start(stream, REQUEST_HEADERS, None))
+    server.h2.send_headers(stream.stream_id, RESPONSE_HEADERS)
     return stream.stream_id, stream
 
 
@@ -329,17 +337,17 @@ def test_messages_on_a_stream() -> None:
         server.receive(server.client.send(stream, message))
     server.h2.increment_flow_control_window(100_000)
     server.h2.increment_flow_control_window(100_000, stream_id)
-    server.tell()
+    server.flush()
     assert server.body(stream_id) == framed(b"one") + framed(b"x" * 100_000)
     responses = [b"", b"a", b"b" * 30_000, b"c"]
-    body = b"".join(framed(each) for each in responses)
+    body = b"".join(framed(response) for response in responses)
     for at in range(0, len(body), 7_001):
         server.h2.send_data(stream_id, body[at : at + 7_001])
-        server.tell()
+        server.flush()
     assert list(stream.messages) == responses
     assert stream.answer is None
-    server.h2.send_headers(stream_id, WELL, end_stream=True)
-    server.tell()
+    server.h2.send_headers(stream_id, OK_TRAILERS, end_stream=True)
+    server.flush()
     assert stream.answer == Status(0, "")
     assert server.client.send(stream, b"late") == b""
 
@@ -352,10 +360,10 @@ def test_a_server_waits_for_a_reader_that_is_behind() -> None:
 
     def fill(data: bytes) -> int:
         """Send as much of `data` as the window allows, and return the rest."""
-        while data and (room := min(server.h2.local_flow_control_window(stream_id), 16384)):
-            server.h2.send_data(stream_id, data[:room])
-            data = data[room:]
-            server.tell()
+        while data and (window := min(server.h2.local_flow_control_window(stream_id), 16384)):
+            server.h2.send_data(stream_id, data[:window])
+            data = data[window:]
+            server.flush()
         return len(data)
 
     long = framed(b"x" * (2 * STREAM_WINDOW))
@@ -368,12 +376,12 @@ def test_a_server_waits_for_a_reader_that_is_behind() -> None:
     assert server.h2.local_flow_control_window(stream_id) > STREAM_WINDOW // 2
 
 
-def settings(client: Exchange[UnaryCall]) -> None:
+def receive_settings(client: Exchange[UnaryCall]) -> None:
     client.receive(frame(frames.SETTINGS, 0, 0))
 
 
 @pytest.mark.parametrize(
-    "said",
+    "data",
     [
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
         frame(frames.PING, 0, 0, b"12345678"),
@@ -384,22 +392,22 @@ def settings(client: Exchange[UnaryCall]) -> None:
         frame(frames.SETTINGS, 0, 0) + frame(frames.HEADERS, 0, 1, b"x" * 16000) * 1 + frame(9, 0, 1, b"x" * 16000) * 5,
     ],
 )
-def test_what_is_not_http2(said: bytes) -> None:
+def test_invalid_http2_is_a_protocol_error(data: bytes) -> None:
     client: Exchange[UnaryCall] = Exchange()
-    client.start(UnaryCall(), BLOCK, b"")
+    client.start(UnaryCall(), REQUEST_HEADERS, b"")
     with pytest.raises(ProtocolError):
-        client.receive(said)
+        client.receive(data)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "data",
     [b"\x15\x03\x01\0\2\2\x46", b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"],
 )
-def test_a_server_that_expects_tls(said: bytes) -> None:
+def test_a_server_that_expects_tls(data: bytes) -> None:
     """An OpenSSL alert, and the response of a Go server."""
     client: Exchange[UnaryCall] = Exchange()
     with pytest.raises(ProtocolError, match="use https://"):
-        client.receive(said)
+        client.receive(data)
 
 
 FRAMES = st.builds(
@@ -412,21 +420,21 @@ FRAMES = st.builds(
 
 
 @given(st.lists(FRAMES, max_size=8), st.binary(max_size=20))
-def test_nothing_else_is_raised_whatever_comes(said: list[bytes], rest: bytes) -> None:
+def test_random_frames_raise_only_protocol_errors(random_frames: list[bytes], rest: bytes) -> None:
     client: Exchange[UnaryCall] = Exchange()
-    settings(client)
+    receive_settings(client)
     for message in (b"x", b"y" * 70_000):
-        client.start(UnaryCall(), BLOCK, message)
+        client.start(UnaryCall(), REQUEST_HEADERS, message)
         try:
-            for each in (*said, rest):
-                client.receive(each)
+            for data in (*random_frames, rest):
+                client.receive(data)
         except ProtocolError:
             return
 
 
-def test_the_numbers_of_streams_come_to_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_connection_is_exhausted_when_stream_ids_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "ID_MASK", 5)
     client: Exchange[UnaryCall] = Exchange()
-    for over in (False, False, True):
-        client.start(UnaryCall(), BLOCK, b"")
-        assert client.exhausted == over
+    for exhausted in (False, False, True):
+        client.start(UnaryCall(), REQUEST_HEADERS, b"")
+        assert client.exhausted == exhausted

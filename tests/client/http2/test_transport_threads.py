@@ -31,37 +31,37 @@ from tests.client.interrupts import everywhere
 PATH = "/service/Method"
 
 
-def silent(_connection: Connection, _stream_id: int) -> None:
+def never_respond(_connection: Connection, _stream_id: int) -> None:
     """Accept a request without responding."""
 
 
 @pytest.fixture
 def server() -> Iterator[Answering]:
-    made = Answering()
-    yield made
-    made.close()
+    server = Answering()
+    yield server
+    server.close()
 
 
 @pytest.fixture
-def calls(server: Answering) -> Iterator[Pool]:
-    made = Pool(server.endpoint)
-    yield made
-    made.close()
+def pool(server: Answering) -> Iterator[Pool]:
+    pool = Pool(server.endpoint)
+    yield pool
+    pool.close()
 
 
-def call(calls: Pool, message: bytes = b"", seconds: float | None = 20) -> Any:
-    return calls.call(PATH, message, None if seconds is None else now() + seconds, ())
+def call(pool: Pool, message: bytes = b"", seconds: float | None = 20) -> Any:
+    return pool.call(PATH, message, None if seconds is None else now() + seconds, ())
 
 
 class InterruptedByTest(Exception):
     """Ctrl-C."""
 
 
-class Calling:
+class CallThread:
     """A call running in a thread."""
 
-    def __init__(self, calls: Pool, message: bytes = b"", seconds: float | None = 20) -> None:
-        self._work = (calls, message, seconds)
+    def __init__(self, pool: Pool, message: bytes = b"", seconds: float | None = 20) -> None:
+        self._work = (pool, message, seconds)
         self.answer: Any = None
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
@@ -78,83 +78,83 @@ class Calling:
         return self.answer
 
 
-def test_threads_have_connections_of_their_own(server: Answering, calls: Pool) -> None:
+def test_threads_have_connections_of_their_own(server: Answering, pool: Pool) -> None:
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
-    both = [Calling(calls), Calling(calls)]
+    both = [CallThread(pool), CallThread(pool)]
     while len(waiting) < 2:
         assert server.asked.wait(20)
     assert len(server.connections) == 2
     for connection, _ in waiting:
         connection.end()
-    assert [each.end().sent for each in both] == [True, True]
+    assert [thread.end().sent for thread in both] == [True, True]
 
 
-def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) -> None:
+def test_idle_connections_are_closed_and_not_reused(server: Answering, pool: Pool) -> None:
     """A burst must not leak connections, and middleboxes silently drop idle ones."""
-    pipes = [calls._connect(now() + 20) for _ in range(5)]
-    for each in pipes:
-        calls._give_back(each)
-        each.used -= dialing.IDLE_SECONDS + 1
-    pipes[4].used = now()
-    assert call(calls) == b""
-    assert [*calls._idle] == [pipes[4]]
-    pipes[4].used -= dialing.IDLE_SECONDS + 1
-    assert call(calls) == b""
+    connections = [pool._connect(now() + 20) for _ in range(5)]
+    for connection in connections:
+        pool._give_back(connection)
+        connection.used -= dialing.IDLE_SECONDS + 1
+    connections[4].used = now()
+    assert call(pool) == b""
+    assert [*pool._idle] == [connections[4]]
+    connections[4].used -= dialing.IDLE_SECONDS + 1
+    assert call(pool) == b""
     assert len(server.connections) == 6
 
 
-def test_a_connection_that_was_closed_meanwhile(server: Answering, calls: Pool) -> None:
+def test_a_connection_that_the_server_closed_is_replaced(server: Answering, pool: Pool) -> None:
     """A request sent on such a connection would have an unknown outcome."""
-    call(calls)
+    call(pool)
     server.connections[0].end()
-    (idle,) = calls._idle
+    (idle,) = pool._idle
     assert idle.readable.poll(20_000)
-    assert call(calls) == b""
+    assert call(pool) == b""
     assert len(server.connections) == 2
 
 
-def test_a_server_that_takes_connections_and_says_nothing(
-    server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch
+def test_a_server_that_accepts_connections_but_sends_no_settings(
+    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
     server.greets = False
     with pytest.raises(TransportError, match="does not respond") as caught:
-        call(calls, seconds=None)
+        call(pool, seconds=None)
     assert not caught.value.sent
-    assert not calls._open_connections()
+    assert not pool._open_connections()
 
 
-def test_a_conversation(server: Answering, calls: Pool) -> None:
+def test_requests_share_an_open_stream(server: Answering, pool: Pool) -> None:
     """The stream stays open. If the server has restarted since, the next request opens a new one."""
     server.converses = True
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"%d" % connection.requests)
 
     def call_on_stream(metadata: Any = ()) -> Any:
-        return calls.call_on_stream(PATH, b"", now() + 20, metadata)
+        return pool.call_on_stream(PATH, b"", now() + 20, metadata)
 
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
     server.connections[0].end()
     assert server.connections[0].ended.acquire(timeout=20)
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
     assert call_on_stream((("token", "new"),)) == b"1"
-    server.answer = silent
+    server.answer = never_respond
     with pytest.raises(TransportError, match="Deadline"):
-        calls.call_on_stream(PATH, b"", now() + 0.05, ())
+        pool.call_on_stream(PATH, b"", now() + 0.05, ())
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"after")
     assert call_on_stream() == b"after"
 
 
 def test_a_stream_whose_reader_is_woken_all_the_time(
-    server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch
+    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: while threads waiting for locks kept sending requests, a frozen server went undetected."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
     waker = Waker()
-    call(calls)
+    call(pool)
     server.deaf = True
-    stream = calls.stream(PATH, None, now() + 20, (), waker)
+    stream = pool.stream(PATH, None, now() + 20, (), waker)
 
     def read() -> None:
         while True:
@@ -165,39 +165,39 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
         read()
 
 
-def test_a_time_that_ends(server: Answering, calls: Pool) -> None:
-    server.answer = silent
+def test_a_timeout_closes_the_connection(server: Answering, pool: Pool) -> None:
+    server.answer = never_respond
     call_ends = pytest.raises(TransportError, match="Deadline")
     with call_ends as caught:
-        call(calls, seconds=0.1)
+        call(pool, seconds=0.1)
     assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
     assert caught.value.sent
-    assert not calls._open_connections(), "the connection must be closed to cancel the call on the server"
+    assert not pool._open_connections(), "the connection must be closed to cancel the call on the server"
 
 
-def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering, calls: Pool) -> None:
-    call(calls)
+def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(server: Answering, pool: Pool) -> None:
+    call(pool)
     server.deaf = True
     with pytest.raises(TransportError) as caught:
-        call(calls, b"x" * (16 << 20), seconds=0.1)
+        call(pool, b"x" * (16 << 20), seconds=0.1)
     assert not caught.value.sent
 
 
-def test_one_that_takes_too_long_costs_the_others_nothing(server: Answering, calls: Pool) -> None:
+def test_a_timeout_closes_no_other_connection(server: Answering, pool: Pool) -> None:
     """Regression: each timeout made every thread open a new connection to the overloaded server."""
-    pipes = [calls._connect(now() + 20) for _ in range(5)]
-    for each in pipes:
-        calls._give_back(each)
-    server.answer = silent
+    connections = [pool._connect(now() + 20) for _ in range(5)]
+    for connection in connections:
+        pool._give_back(connection)
+    server.answer = never_respond
     with pytest.raises(TransportError):
-        call(calls, seconds=0.05)
+        call(pool, seconds=0.05)
     server.answer = Connection.say
-    calls.connect(None)
-    assert len(calls._idle) == 4
+    pool.connect(None)
+    assert len(pool._idle) == 4
     assert len(server.connections) == 5
 
 
-def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Pool) -> None:
+def test_a_response_is_not_lost_with_the_connection(server: Answering, pool: Pool) -> None:
     """The client's reply to a later PING may hit a closed connection."""
 
     def answer(connection: Connection, stream_id: int) -> None:
@@ -206,78 +206,84 @@ def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Po
 
     server.answer = answer
     for _ in range(3):
-        assert call(calls) == b"yes"
-    assert not calls._open_connections()
+        assert call(pool) == b"yes"
+    assert not pool._open_connections()
 
 
 @pytest.mark.parametrize("seconds", [None, 20])
-def test_a_timeout_set_by_the_application(server: Answering, calls: Pool, seconds: float | None) -> None:
+def test_a_timeout_set_by_the_application(server: Answering, pool: Pool, seconds: float | None) -> None:
     """Regression: signal handlers often raise TimeoutError, an OSError, which was mistaken for a socket error."""
-    server.answer = silent
+    server.answer = never_respond
 
-    def limit(*_: Any) -> None:
+    def raise_timeout(*_: Any) -> None:
         raise TimeoutError("the program's own")
 
-    before = signal.signal(signal.SIGALRM, limit)
+    before = signal.signal(signal.SIGALRM, raise_timeout)
     signal.setitimer(signal.ITIMER_REAL, 0.05)
     try:
         with pytest.raises(TimeoutError, match="own"):
-            call(calls, seconds=seconds)
+            call(pool, seconds=seconds)
     finally:
         signal.signal(signal.SIGALRM, before)
-    assert not calls._open_connections()
+    assert not pool._open_connections()
 
 
-def test_a_server_that_goes_as_it_greets(server: Answering, calls: Pool) -> None:
+def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Answering, pool: Pool) -> None:
     """Requests sent after the GOAWAY never get a response."""
     server.goes = True
     with pytest.raises(TransportError, match="no more requests") as caught:
-        call(calls)
+        call(pool)
     assert not caught.value.sent
 
 
-def test_a_request_that_was_sent_whole(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_that_was_sent_completely_counts_as_sent(
+    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Regression: the last send may be a PING reply that fails. The write was then applied three times."""
     send = PooledConnection.send
 
-    def failing(self: PooledConnection, data: bytes, until: float | None) -> None:
+    def send_then_fail(self: PooledConnection, data: bytes, until: float | None) -> None:
         send(self, data, until)
         if not self.exchange.calls or next(iter(self.exchange.calls.values())).sent:
             raise ConnectionResetError(errno.ECONNRESET, "reset")
 
-    call(calls)
-    monkeypatch.setattr(PooledConnection, "send", failing)
+    call(pool)
+    monkeypatch.setattr(PooledConnection, "send", send_then_fail)
     with pytest.raises(TransportError) as caught:
-        call(calls, b"x" * 100_000)
+        call(pool, b"x" * 100_000)
     assert caught.value.sent
 
 
-def test_a_server_that_never_pauses(server: Answering, calls: Pool) -> None:
-    def chatter(connection: Connection, _stream_id: int) -> None:
+def test_endless_pings_do_not_postpone_the_timeout(server: Answering, pool: Pool) -> None:
+    def ping_forever(connection: Connection, _stream_id: int) -> None:
         while connection.ping():
             pass
 
-    server.answer = chatter
+    server.answer = ping_forever
     with pytest.raises(TransportError, match="Deadline"):
-        call(calls, seconds=0.05)
+        call(pool, seconds=0.05)
 
 
-def test_a_server_that_is_slow_and_lives(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_server_that_answers_pings_is_waited_for(
+    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
-    server.answer = silent
-    waits = Calling(calls, seconds=0.5)
-    assert waits.end().status.code == statuses.DEADLINE_EXCEEDED
+    server.answer = never_respond
+    waiting_call = CallThread(pool, seconds=0.5)
+    assert waiting_call.end().status.code == statuses.DEADLINE_EXCEEDED
 
 
-def test_a_server_that_is_gone_without_a_word(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    call(calls)
+def test_a_server_that_ignores_pings_is_unavailable(
+    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call(pool)
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.05)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 1000)  # the keepalive itself must end the poll
     server.deaf = True
     with pytest.raises(TransportError, match="stopped responding") as caught:
-        call(calls, seconds=None)
+        call(pool, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
 
 
@@ -293,15 +299,15 @@ def test_a_server_that_takes_no_more_data(monkeypatch: pytest.MonkeyPatch) -> No
         connection.send(bytes(1 << 24), now() + 20)
 
 
-def test_closing_ends_what_waits(server: Answering, calls: Pool) -> None:
-    server.answer = silent
-    waits = Calling(calls, seconds=None)
+def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool: Pool) -> None:
+    server.answer = never_respond
+    waiting_call = CallThread(pool, seconds=None)
     assert server.asked.wait(20)
-    calls.close()
-    assert isinstance(waits.end(), TransportError)
+    pool.close()
+    assert isinstance(waiting_call.end(), TransportError)
     with pytest.raises(ClosedError):
-        call(calls)
-    assert not calls._open_connections()
+        call(pool)
+    assert not pool._open_connections()
 
 
 def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
@@ -313,11 +319,11 @@ def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
 def test_a_call_during_another(server: Answering) -> None:
     """A signal handler that uses the client."""
     for interrupt in everywhere(transport_threads):
-        calls = Pool(server.endpoint)
-        interrupt.during(partial(call, calls), partial(call, calls))
-        assert set(calls._idle) == set(calls._open_connections())
-        calls.close()
-        assert not calls._open_connections()
+        pool = Pool(server.endpoint)
+        interrupt.during(partial(call, pool), partial(call, pool))
+        assert set(pool._idle) == set(pool._open_connections())
+        pool.close()
+        assert not pool._open_connections()
 
 
 # An interrupt between creating a socket and storing it leaves the unconnected socket to its finalizer.
@@ -328,69 +334,69 @@ def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> N
         raise InterruptedByTest
 
     for interrupt in everywhere(Pool, PooledConnection):
-        calls = Pool(server.endpoint)
+        pool = Pool(server.endpoint)
 
-        def work(calls: Pool = calls) -> None:
+        def work(pool: Pool = pool) -> None:
             with contextlib.suppress(InterruptedByTest):
-                call(calls)
+                call(pool)
 
         interrupt.during(work, interrupted)
         gc.collect(0)
-        assert set(calls._idle) == set(calls._open_connections())
-        assert call(calls) == b""
-        calls.close()
+        assert set(pool._idle) == set(pool._open_connections())
+        assert call(pool) == b""
+        pool.close()
 
 
 @pytest.mark.slow
 def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
     for interrupt in everywhere(Pool, PooledConnection):
-        calls = Pool(server.endpoint)
+        pool = Pool(server.endpoint)
 
-        def work(calls: Pool = calls) -> None:
+        def work(pool: Pool = pool) -> None:
             try:
-                call(calls)
+                call(pool)
             except (TransportError, ClosedError):
-                assert calls.closed
+                assert pool.closed
 
-        interrupt.during(work, calls.close)
-        calls.close()
-        assert not calls._open_connections()
+        interrupt.during(work, pool.close)
+        pool.close()
+        assert not pool._open_connections()
 
 
-def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Answering, calls: Pool) -> None:
-    server.answer = silent
-    pipe_used = calls._connect(None)
-    copy = os.dup(pipe_used._socket.fileno())
-    pipe_used.close()
+def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Answering, pool: Pool) -> None:
+    server.answer = never_respond
+    connection = pool._connect(None)
+    duplicate = os.dup(connection._socket.fileno())
+    connection.close()
     ended = server.connections[0].ended.acquire(timeout=20)
-    os.close(copy)
+    os.close(duplicate)
     assert ended
 
 
 def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child forked by a signal handler must not read its parent's response or close the connection."""
-    calls = Pool(server.endpoint)
-    parents = calls._connect(None)
-    copy = os.dup(parents._socket.fileno())  # stands in for the parent's descriptor
+    pool = Pool(server.endpoint)
+    connection = pool._connect(None)
+    duplicate = os.dup(connection._socket.fileno())  # stands in for the parent's descriptor
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
-    parents.start(calls.headers(PATH, None, ()), b"")
+    connection.start(pool.headers(PATH, None, ()), b"")
     with pytest.raises(TransportError, match="forked"):
-        parents.wait(now() + 20)
-    parents.close()
-    parents._socket.close()  # as the fork hook does
-    os.write(copy, parents.exchange.ping())
-    os.close(copy)
+        connection.wait(now() + 20)
+    connection.close()
+    connection._socket.close()  # as the fork hook does
+    os.write(duplicate, connection.exchange.ping())
+    os.close(duplicate)
 
 
-def test_a_broken_connection_sends_no_signal(server: Answering, calls: Pool) -> None:
+def test_a_broken_connection_sends_no_signal(server: Answering, pool: Pool) -> None:
     """Some programs let SIGPIPE kill them so that they exit quietly when their output is closed."""
-    used = calls._connect(None)
+    connection = pool._connect(None)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # a blocked signal stays pending even if it is ignored
     try:
-        used.abort()
-        used.start(calls.headers(PATH, None, ()), b"")
+        connection.abort()
+        connection.start(pool.headers(PATH, None, ()), b"")
         with pytest.raises(TransportError, match=r"Broken pipe|reset by peer"):
-            used.wait(now() + 20)
+            connection.wait(now() + 20)
         assert signal.SIGPIPE not in signal.sigpending()
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPIPE})

@@ -102,12 +102,12 @@ def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, 
         lock = client.lock("invoices")
         lock.acquire()
 
-        def change_hands(*_, **__):
+        def release_and_reacquire(*_, **__):
             lock.release()
             lock.acquire()
 
         monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-        monkeypatch.setattr("click.confirm", change_hands)
+        monkeypatch.setattr("click.confirm", release_and_reacquire)
         code, _, err = cli("unlock", "invoices")
         assert code == 1
         assert "nothing was revoked" in err

@@ -27,8 +27,8 @@ def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]
     def start(*words: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as end:
             main(["config", *words, "--endpoints", server.endpoint, "--namespace", prefix.decode()])
-        reported = capsys.readouterr()  # not capfd: gRPC threads in this process write to stderr too
-        return int(end.value.code or 0), reported.out, reported.err
+        captured = capsys.readouterr()  # not capfd: gRPC threads in this process write to stderr too
+        return int(end.value.code or 0), captured.out, captured.err
 
     return start
 
@@ -51,7 +51,7 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
     assert rows[1][3] == "me"
     assert rows[2][1:3] == ["unknown", "(others)"]
     code, text, _ = run("history", "/app/", "-w", "json")
-    assert [each["fields"].get("level") for each in json.loads(text)["history"]] == ["debug", "5", "6"]
+    assert [entry["fields"].get("level") for entry in json.loads(text)["history"]] == ["debug", "5", "6"]
     assert run("diff", "/app/", str(first), str(first + 1)) == (0, "-level=debug\n+level=5\n", "")
     code, text, _ = run("diff", "/app/", str(first), "-w", "json")
     assert json.loads(text)["differences"] == [
@@ -71,9 +71,9 @@ def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> Non
     assert [item.value for item in client.range("/app/", prefix=True).items] == [b"", b'{"a": 1}', b"5"]
     client.put("/app/bytes", b"\xff")
     assert run("get", "/app/", "bytes") == (0, "\\xff\n", "")
-    code, _, reported = run("set", "/app/", "text=6")
+    code, _, err = run("set", "/app/", "text=6")
     assert code == 1
-    assert "not UTF-8" in reported
+    assert "not UTF-8" in err
     assert run("set", "/app/", "text=6", "--unset", "bytes")[0] == 0
 
 
@@ -97,9 +97,9 @@ def test_the_history_is_kept_as_long_as_asked(run: Run, client: coord.Client) ->
     ],
 )
 def test_mistakes_are_reported(run: Run, client: coord.Client, words: tuple[str, ...], code: int, says: str) -> None:
-    ended, _, reported = run(*words)
-    assert ended == code, reported
-    assert says in reported, reported
+    exit_code, _, err = run(*words)
+    assert exit_code == code, err
+    assert says in err, err
     assert client.range("", prefix=True).items == ()
 
 
@@ -133,9 +133,9 @@ def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client,
         with client.config("/app/", OldModel, author="old-1"), client.config("/app/", OldModel, author="old-2"):
             until(lambda: published(client) == (3, 2), "the processes have reported")
             for command, argument in (("set", "workers=32"), ("apply", str(file)), ("rollback", unchecked)):
-                code, _, reported = run(command, "/app/", argument)
+                code, _, err = run(command, "/app/", argument)
                 assert code == 1
-                assert "workers: Input should be less than or equal to 16 (for old-1, old-2)" in reported
+                assert "workers: Input should be less than or equal to 16 (for old-1, old-2)" in err
             assert run("get", "/app/")[1] == "workers=8\n"
             assert run("set", "/app/", "region=eu")[::2] == (0, "")
             assert run("set", "/app/", "wokers=1")[::2] == (
@@ -152,11 +152,11 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
         until(lambda: published(client) == (1, 1), "the process has reported")
         no_effect = "coord config: wokers has no effect on the running processes\n"
         assert run("set", "/app/", "wokers=5", "--wait", "--force")[::2] == (0, no_effect)
-        reported = run("set", "/app/", "wokers=6", "workers=6", "--wait")[2]
-        assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in reported
-    code, _, reported = run("set", "app", "workers=5")
+        err = run("set", "/app/", "wokers=6", "workers=6", "--wait")[2]
+        assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in err
+    code, _, err = run("set", "app", "workers=5")
     assert code == 0
-    assert "app/ is a new prefix" in reported
+    assert "app/ is a new prefix" in err
     assert run("set", "app", "workers=6")[::2] == (0, "")
 
 
@@ -174,9 +174,9 @@ def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) ->
         until(lambda: published(client) == (1, 1), "the process has reported")
         for text, status, says in (("workers: 5", 0, "applied by 1 of 1"), ("token: hunter2", 1, "rejected by old")):
             file.write_text(text)
-            code, _, reported = run("apply", "/app/", str(file), "--wait")
+            code, _, err = run("apply", "/app/", str(file), "--wait")
             assert code == status
-            assert says in reported
+            assert says in err
             assert config.current.workers == 5
 
 
@@ -192,24 +192,24 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
             "coord config: applied by 2 of 2 running processes\n",
         )
         assert new.current.workers == 5
-        code, _, reported = run("set", "/app/", "token=hunter2", "--wait")
+        code, _, err = run("set", "/app/", "token=hunter2", "--wait")
         assert code == 1
-        assert "rejected by old: token: invalid value" in reported
+        assert "rejected by old: token: invalid value" in err
         assert [line.split()[0:3:2] for line in run("status", "/app/")[1].splitlines()[1:]] == [
             ["new", "applied"],
             ["old", "rejected"],
         ]
-        assert [each.message for each in client.doctor() if each.check == "config"] == [
+        assert [finding.message for finding in client.doctor() if finding.check == "config"] == [
             "rejected by old: token: invalid value (value_error)"
         ]
         assert new.revision == new.status().revision, "reports do not wake followers"
         report = client.range("coord/config-status/", prefix=True).items[0]
     until(lambda: published(client) == (0, 0), "the processes have stopped")
     client.put(report.key, report.value)
-    code, _, reported = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
+    code, _, err = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
     assert code == 1
-    assert "timed out waiting for" in reported
-    assert "no schema is published" in reported
+    assert "timed out waiting for" in err
+    assert "no schema is published" in err
 
 
 @pytest.mark.parametrize(
@@ -239,8 +239,8 @@ def test_wait_needs_evidence(
 
     publish()
     monkeypatch.setattr("coord.cli.config_status.Mailbox", lambda: SimpleNamespace(wait=publish))
-    code, _, reported = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(60 * (len(polls) - 1)))
+    code, _, err = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(60 * (len(polls) - 1)))
     assert code == bool(problem)
-    assert problem in reported
-    assert ("stored nevertheless" in reported) == bool(problem)
+    assert problem in err
+    assert ("stored nevertheless" in err) == bool(problem)
     assert client.config("/app/").stored().texts == {"workers": "5"}

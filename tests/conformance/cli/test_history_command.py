@@ -48,19 +48,23 @@ def test_holders_and_tokens_equal_what_killed_processes_logged(
 ) -> None:
     with ExitStack() as stack:
         workers = [stack.enter_context(subprocesses.python(WORKER, environment=environment)) for _ in range(3)]
-        for each in workers:
-            each.wait_for("held", 60)
+        for worker in workers:
+            worker.wait_for("held", 60)
         for victim in random.sample(workers, len(workers)):
             threading.Event().wait(random.uniform(0, 0.3))
             victim.kill()
     until(lambda: not client.lock("invoices").contenders(), "the end of all leases", 60)
 
-    logged = {(each.pid, int(line.removeprefix("held "))) for each in workers for _, line in each.stdout.lines}
+    logged = {(worker.pid, int(line.removeprefix("held "))) for worker in workers for _, line in worker.stdout.lines}
     tenures = client.history("invoices").tenures()
-    held = {(each.requested.pid, each.fence): each.ended.action for each in tenures if each.acquired and each.ended}
+    held = {
+        (tenure.requested.pid, tenure.fence): tenure.ended.action
+        for tenure in tenures
+        if tenure.acquired and tenure.ended
+    }
     assert logged <= held.keys()
     # The lock also passes to a process that has died while it waited, or dies before it can say so.
-    assert "released" not in {held[each] for each in held.keys() - logged}
+    assert "released" not in {held[holder] for holder in held.keys() - logged}
 
 
 def test_the_command_prints_sentences_or_json(client: coord.Client, environment: dict[str, str]) -> None:
@@ -73,7 +77,7 @@ def test_the_command_prints_sentences_or_json(client: coord.Client, environment:
     lines = history.stdout.text.splitlines()
     assert lines[1].endswith(f"(pid {os.getpid()}) acquired invoices\\x1b [fencing token {guard.fence}]")
     document = json.loads(run(environment, "history", "scheduler", "-w", "json").stdout.text)
-    assert [each["action"] for each in document["events"]] == ["requested", "acquired", "released"]
+    assert [event["action"] for event in document["events"]] == ["requested", "acquired", "released"]
 
 
 def test_the_start_of_the_history_is_printed_before_its_events(

@@ -39,7 +39,10 @@ def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client
     with coord.connect(root.endpoints, user="ana", password="secret") as ana:
         ana.queue("mail").resume()
     assert not root.queue("mail").is_paused()
-    assert [(each["user"], each["action"], each["name"], each["target"], each["locks"]) for each in records(root)] == [
+    assert [
+        (record["user"], record["action"], record["name"], record["target"], record["locks"])
+        for record in records(root)
+    ] == [
         ("root", "undrain", "web", "a:1", []),
         ("root", "run", "backup", "", []),
         ("root", "pause", "mail", "", []),
@@ -52,4 +55,4 @@ def test_the_oldest_records_are_deleted(client: coord.Client, monkeypatch: pytes
     monkeypatch.setattr("coord.recipes._base.history.actions._BATCH", 2)
     for name in "abcdef":
         client.periodic_job(name).pause()
-    assert [each["name"] for each in records(client)] == ["e", "f"]
+    assert [record["name"] for record in records(client)] == ["e", "f"]

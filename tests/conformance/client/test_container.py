@@ -18,7 +18,7 @@ def test_a_lock_is_held_on_etcd_in_a_container(coord_etcd_client: coord.Client) 
 
 def test_a_service_is_found_on_etcd_in_a_container(coord_etcd_client: coord.Client) -> None:
     with coord.register("orders", "127.0.0.1:80"):
-        assert [each.address for each in coord_etcd_client.instances("orders")] == ["127.0.0.1:80"]
+        assert [instance.address for instance in coord_etcd_client.instances("orders")] == ["127.0.0.1:80"]
 
 
 def test_without_an_engine_the_tests_are_skipped_with_a_reason(tmp_path: Path) -> None:

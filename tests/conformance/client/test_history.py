@@ -21,7 +21,7 @@ from tests.conftest import make_server
 from tests.support.servers import ServerProcess
 from tests.support.waiting import in_thread, until
 
-ME = f"{socket.gethostname()} (pid {os.getpid()})"
+THIS_PROCESS = f"{socket.gethostname()} (pid {os.getpid()})"
 
 
 @dataclass
@@ -30,7 +30,7 @@ class Settings:
 
 
 def actions(history: EventHistory) -> list[str]:
-    return [each.action for each in history.events]
+    return [event.action for event in history.events]
 
 
 def named_lease(client: coord.Client) -> int:
@@ -45,13 +45,13 @@ def collect(parts: Iterator[EventHistory], last: str) -> list[HistoryEvent]:
 
     def has_arrived() -> bool:
         events.extend(next(parts).events)
-        return any(each.action == last for each in events)
+        return any(event.action == last for event in events)
 
     until(has_arrived, last)
     return events
 
 
-def join(client: coord.Client, prefix: str, **fields: int) -> str:
+def add_contender(client: coord.Client, prefix: str, **fields: int) -> str:
     """Queue like a client that has no process key."""
     lease = client.lease.grant(600).id
     client.put(key := f"{prefix}/{lease:x}", json.dumps(fields, separators=(",", ":")) if fields else "", lease=lease)
@@ -73,12 +73,15 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
 
     history = client.history("invoices")
     assert actions(history) == ["requested", "acquired", "requested", "released", "acquired", "lease_ended"]
-    assert history.events[4].message == f"{ME} acquired invoices after {ME}"
-    assert [(each.who, each.fence) for each in history.tenures()] == [(ME, first.fence), (ME, second.fence)]
+    assert history.events[4].message == f"{THIS_PROCESS} acquired invoices after {THIS_PROCESS}"
+    assert [(tenure.who, tenure.fence) for tenure in history.tenures()] == [
+        (THIS_PROCESS, first.fence),
+        (THIS_PROCESS, second.fence),
+    ]
     request, release = history.events[2:4]
     assert history.has_times == (not server_kind.startswith("etcd"))
     assert (request.clock, release.clock) == (("server", "server") if history.has_times else ("client", ""))
-    assert all(began - 0.11 <= each.time <= time.time() for each in history.events if each.time is not None)
+    assert all(began - 0.11 <= event.time <= time.time() for event in history.events if event.time is not None)
     assert history.events[-1].cause == ("revoked" if history.has_times else "")
 
 
@@ -88,13 +91,13 @@ def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Cli
     client.lease.revoke(lease, record=True)
     history = client.history("invoices")
     assert actions(history) == ["requested", "acquired", "broken", "revoke"]
-    assert history.events[2].message == f"{ME} lost invoices: broken by {ME}"
+    assert history.events[2].message == f"{THIS_PROCESS} lost invoices: broken by {THIS_PROCESS}"
 
 
 def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Client) -> None:
-    readers = [join(client, "coord/rwlocks/a/r") for _ in range(2)]
-    join(client, "coord/rwlocks/a/w")
-    permits = [join(client, "coord/semaphores/b/places", limit=3, permits=wanted) for wanted in (2, 2, 1)]
+    readers = [add_contender(client, "coord/rwlocks/a/r") for _ in range(2)]
+    add_contender(client, "coord/rwlocks/a/w")
+    permits = [add_contender(client, "coord/semaphores/b/places", limit=3, permits=wanted) for wanted in (2, 2, 1)]
     for key in (*readers, permits[0]):
         client.delete(key)
     history = client.history()
@@ -104,7 +107,7 @@ def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Cli
 
 
 def test_a_waiter_that_leaves_with_the_holder_is_not_the_predecessor(client: coord.Client) -> None:
-    holder, waiter, _ = (join(client, "invoices") for _ in range(3))
+    holder, waiter, _ = (add_contender(client, "invoices") for _ in range(3))
     client.txn().delete(holder).delete(waiter).commit()
     events = client.history("invoices").events
     assert events[-1].message.endswith(f"acquired invoices after {events[0].who}")
@@ -116,14 +119,14 @@ def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
         leader.proclaim("second")
     history = client.history("scheduler")
     assert actions(history) == ["requested", "acquired", "proclaimed", "released"]
-    assert history.events[1].message == f"first on {ME} became the leader of scheduler"
-    assert {(each.kind, each.pid) for each in history.events} == {("election", os.getpid())}
+    assert history.events[1].message == f"first on {THIS_PROCESS} became the leader of scheduler"
+    assert {(event.kind, event.pid) for event in history.events} == {("election", os.getpid())}
 
 
 def test_the_process_key_of_another_namespace_is_no_leader(client: coord.Client) -> None:
-    join(client, "app/coord/processes", pid=1)
-    join(client, "app/invoices")
-    assert [each.name for each in client.lock_graph().locks] == ["app/invoices"]
+    add_contender(client, "app/coord/processes", pid=1)
+    add_contender(client, "app/invoices")
+    assert [event.name for event in client.lock_graph().locks] == ["app/invoices"]
     assert not client.history("app/coord/processes").events
 
 
@@ -139,10 +142,10 @@ def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, ot
         pass
     history = client.history("export")
     assert actions(history) == ["requested", "acquired", "handed_over", "adopted", "released"]
-    assert [each.fence for each in history.tenures()] == [guard.fence] * 2
+    assert [tenure.fence for tenure in history.tenures()] == [guard.fence] * 2
 
 
-def test_the_other_recipes(client: coord.Client, other: coord.Client) -> None:
+def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Client, other: coord.Client) -> None:
     named_lease(other)
     other.register("orders", "amqp://shop:hunter2@127.0.0.1:1", metadata={"token": "hunter2"}).open()
     client.drains("orders").add(reason="upgrade")
@@ -164,35 +167,39 @@ def test_the_other_recipes(client: coord.Client, other: coord.Client) -> None:
     schedule.stop()
 
     history = client.history()
-    told = [(each.kind, each.action, each.message) for each in history.events]
-    job = next(each.subject for each in history.events if each.kind == "queue")
+    reported = [(event.kind, event.action, event.message) for event in history.events]
+    job = next(event.subject for event in history.events if event.kind == "queue")
     for expected in [
-        ("service", "lease_ended", f"the instance of orders at amqp://127.0.0.1:1 on {ME} left: its lease ended"),
+        (
+            "service",
+            "lease_ended",
+            f"the instance of orders at amqp://127.0.0.1:1 on {THIS_PROCESS} left: its lease ended",
+        ),
         ("config", "changed", "ann changed password, workers in /app/"),
         ("config", "applied", f"web reported that it applied revision {change.revision} of /app/"),
         ("config", "changed", "workers in /app/ changed by a direct write, which has no author"),
-        ("queue", "failed", f"attempt 1 of job {job} of mail failed on {ME} with KeyError"),
+        ("queue", "failed", f"attempt 1 of job {job} of mail failed on {THIS_PROCESS} with KeyError"),
         ("queue", "dead", f"job {job} of mail became a dead letter"),
-        ("operator", "run", f"{ME} requested a run of cleanup"),
-        ("job", "started", f"{ME} started cleanup"),
+        ("operator", "run", f"{THIS_PROCESS} requested a run of cleanup"),
+        ("job", "started", f"{THIS_PROCESS} started cleanup"),
     ]:
-        assert expected in told
+        assert expected in reported
     assert actions(client.history("orders"))[:2] == ["registered", "drained"]
-    assert [each.action for each in history.events if "hunter2" in each.detail] == ["failed", "failed"]
+    assert [event.action for event in history.events if "hunter2" in event.detail] == ["failed", "failed"]
 
 
 def test_foreign_values_are_no_error(client: coord.Client) -> None:
     lease = client.lease.grant(600).id
     keys = ("processes/1", "services/a/b", "services/a/!drain/", "config/a/1", "config-status/a/1", "every/a/runs/1")
     for value in ("[]", "\udcff", r'{"host":"\ud800","client":"a","pid":1e999,"since":1e999}'):
-        for key in (*(f"coord/{each}" for each in (*keys, "queues/a/failures/", "actions/1", "")), f"a/{lease:x}"):
+        for key in (*(f"coord/{suffix}" for suffix in (*keys, "queues/a/failures/", "actions/1", "")), f"a/{lease:x}"):
             client.put(key, value.encode(errors="surrogateescape"), lease=lease)
-    assert "\n".join(each.message for each in client.history().events).encode()
+    assert "\n".join(event.message for event in client.history().events).encode()
 
 
-def test_a_limited_history_begins_with_those_who_were_there(client: coord.Client) -> None:
-    holder = join(client, "invoices")
-    _ = join(client, "invoices")
+def test_a_limited_history_begins_with_the_current_holder_and_waiters(client: coord.Client) -> None:
+    holder = add_contender(client, "invoices")
+    _ = add_contender(client, "invoices")
     joined = client.put("other", "").header.revision
     last = client.delete(holder).header.revision
     progress: list[tuple[int, int]] = []
@@ -214,7 +221,7 @@ def test_following_gives_an_event_the_same_time_as_a_replay(client: coord.Client
 
 
 def test_a_range_of_time_needs_the_times_of_the_server(client: coord.Client) -> None:
-    join(client, "invoices")
+    add_contender(client, "invoices")
     history = client.history(back_to=0)
     if history.has_times:
         assert actions(history.select(since=time.time() + 60)) == ["requested", "acquired"]  # it still holds the lock
@@ -251,9 +258,9 @@ def test_the_process_key_is_minimal_and_can_be_turned_off(
 def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureFixture) -> None:
     with make_server(server_kind, flags=(*QUICK, "--bcrypt-cost=4")) as server:
         with coord.connect(server.start().endpoint) as client:
-            first = join(client, "invoices")
+            first = add_contender(client, "invoices")
             before = client.history("invoices")
-            join(client, "invoices")
+            add_contender(client, "invoices")
             client.compact(compacted := client.delete(first).header.revision)
             history = client.history("invoices", max_revisions=None)
             assert history.begins == "compaction"
@@ -261,7 +268,7 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             assert actions(history) == ["holding"]
             resumed = before.extended(next(client.follow_history("invoices", after=before.revision)))
             assert actions(resumed) == ["requested", "acquired", "gap", "holding"]
-            assert [each.ended and each.ended.action for each in resumed.tenures()] == ["gap", None]
+            assert [tenure.ended and tenure.ended.action for tenure in resumed.tenures()] == ["gap", None]
 
             for user, role in (("root", "root"), ("shop", "shop")):
                 client.auth.add_role(role)
@@ -274,7 +281,7 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             next(parts)
             with shop.lock("orders"):
                 pass
-            assert [each.action for each in collect(parts, "ended")] == ["requested", "acquired", "ended"]
+            assert [event.action for event in collect(parts, "ended")] == ["requested", "acquired", "ended"]
             history = shop.history("orders")
             assert history.complete is False
             assert actions(history)[-1] == "ended"
@@ -282,4 +289,4 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             for name in (None, "invoices"):
                 with pytest.raises(PermissionDenied):
                     shop.history(name)
-    assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []

@@ -15,7 +15,7 @@ from tests.conformance.wire import Wire
 from tests.server.state.machine import Machine
 
 
-def by_machine(machine: Machine, kind: str, request: Any) -> Any:
+def call_machine(machine: Machine, kind: str, request: Any) -> Any:
     """Return the state machine's response, after validating the request as the server's API does."""
     match kind:
         case "range":
@@ -40,7 +40,7 @@ def by_machine(machine: Machine, kind: str, request: Any) -> Any:
 
 def answer_of_machine(machine: Machine, kind: str, request: Any) -> Any:
     try:
-        return comparable(by_machine(machine, kind, request), request)
+        return comparable(call_machine(machine, kind, request), request)
     except Refused as refused:
         return refused.status.code, refused.status.text
 

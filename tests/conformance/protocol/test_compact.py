@@ -79,7 +79,7 @@ def test_deleted_keys_stay_deleted(compacting, prefix):
     assert compacting.get(prefix).version == 1
 
 
-def test_incarnations_on_both_sides(compacting, prefix):
+def test_a_key_that_is_recreated_before_and_after_the_compacted_revision(compacting, prefix):
     compacting.put(prefix, b"first")
     compacting.delete(prefix)
     at = compacting.put(prefix, b"second").header.revision

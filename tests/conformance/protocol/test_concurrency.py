@@ -29,17 +29,17 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
 
     writer = threading.Thread(target=write)
     writer.start()
-    begun = []
+    watchers = []
     try:
         for _ in range(10):
             stream = wire.watch()
             stream.create(prefix, start_revision=first)
-            begun.append((stream, list(stream.receive().events)))
+            watchers.append((stream, list(stream.receive().events)))
     finally:
         stop.set()
         writer.join()
     assert len(written) > 1
-    for stream, events in begun:
+    for stream, events in watchers:
         while len(events) < len(written):
             events += stream.receive().events
         assert [event.kv.mod_revision for event in events] == written
@@ -53,11 +53,11 @@ def test_transfers_keep_the_sum(wire, prefix):
     stop = threading.Event()
     sums = set()
 
-    def look():
+    def read_sums():
         while not stop.is_set():
             sums.add(sum(int(kv.value) for kv in wire.range(prefix, end_of(prefix)).kvs))
 
-    def move(_):
+    def transfer(_):
         while True:
             first, second = wire.range(prefix, end_of(prefix)).kvs
             unchanged = [compare(kv.key, "mod_revision", "=", kv.mod_revision) for kv in (first, second)]
@@ -65,10 +65,10 @@ def test_transfers_keep_the_sum(wire, prefix):
             if wire.txn(unchanged, moved).succeeded:
                 return
 
-    reader = threading.Thread(target=look)
+    reader = threading.Thread(target=read_sums)
     reader.start()
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(move, range(40)))
+        list(pool.map(transfer, range(40)))
     stop.set()
     reader.join()
     assert sums == {200}

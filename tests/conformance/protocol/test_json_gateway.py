@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow  # they start many servers
 ANY = object()  # a value that differs between servers
 
 
-class Ask(NamedTuple):
+class Case(NamedTuple):
     """A request and its expected response. Only the revision of the response header is compared."""
 
     path: str
@@ -53,14 +53,14 @@ def refused(code: int, message: Any = ANY) -> dict[str, Any]:
 
 
 KEYS = (
-    Ask("/v3/kv/put", PAIR, 200, at(2)),
-    Ask("/v3/kv/range", {"key": FOO}, 200, at(2, kvs=[KV], count="1")),
-    Ask("/v3/kv/range", {"key": FOO, "range_end": "Zm9w"}, 200, at(2, kvs=[KV], count="1")),
-    Ask("/v3/kv/range", {"key": FOO, "rangeEnd": "Zm9w", "countOnly": True}, 200, at(2, count="1")),
-    Ask("/v3/kv/range", {"key": FOO, "sort_order": "DESCEND", "limit": "1", "?": 1}, 200, at(2, kvs=[KV], count="1")),
-    Ask("/v3/kv/range", {"key": f"{FOO}\n", "count_only": True}, 200, at(2, count="1")),  # as `base64` prints it
-    Ask("/v3beta/kv/range", {"key": BAR}, 200, at(2)),
-    Ask(
+    Case("/v3/kv/put", PAIR, 200, at(2)),
+    Case("/v3/kv/range", {"key": FOO}, 200, at(2, kvs=[KV], count="1")),
+    Case("/v3/kv/range", {"key": FOO, "range_end": "Zm9w"}, 200, at(2, kvs=[KV], count="1")),
+    Case("/v3/kv/range", {"key": FOO, "rangeEnd": "Zm9w", "countOnly": True}, 200, at(2, count="1")),
+    Case("/v3/kv/range", {"key": FOO, "sort_order": "DESCEND", "limit": "1", "?": 1}, 200, at(2, kvs=[KV], count="1")),
+    Case("/v3/kv/range", {"key": f"{FOO}\n", "count_only": True}, 200, at(2, count="1")),  # as `base64` prints it
+    Case("/v3beta/kv/range", {"key": BAR}, 200, at(2)),
+    Case(
         "/v3/kv/txn",
         {
             "compare": [{"target": "CREATE", "key": FOO, "createRevision": "2"}],
@@ -69,7 +69,7 @@ KEYS = (
         200,
         at(3, succeeded=True, responses=[{"response_put": at(3)}]),
     ),
-    Ask(
+    Case(
         "/v3/kv/txn",
         {
             "compare": [{"version": "4", "result": "EQUAL", "target": "VERSION", "key": FOO}],
@@ -78,39 +78,41 @@ KEYS = (
         200,
         at(3),
     ),
-    Ask("/v3/kv/deleterange", {"key": FOO, "prev_kv": True}, 200, at(4, deleted="1", prev_kvs=[CHANGED])),
-    Ask("/v3/lease/grant", {"ID": 77, "TTL": "600"}, 200, at(4, ID="77", TTL="600")),
-    Ask("/v3/kv/put", {**PAIR, "lease": 77}, 200, at(5)),
-    Ask("/v3/lease/timetolive", {"ID": "77", "keys": True}, 200, at(5, ID="77", TTL=ANY, grantedTTL="600", keys=[FOO])),
-    Ask("/v3/kv/lease/leases", {}, 200, at(5, leases=[{"ID": "77"}])),
-    Ask("/v3/lease/keepalive", b'{"ID":77} {"ID":"78"}', 200, [at(5, ID="77", TTL="600"), at(5, ID="78")]),
-    Ask("/v3/kv/lease/revoke", {"ID": "77"}, 200, at(6)),
+    Case("/v3/kv/deleterange", {"key": FOO, "prev_kv": True}, 200, at(4, deleted="1", prev_kvs=[CHANGED])),
+    Case("/v3/lease/grant", {"ID": 77, "TTL": "600"}, 200, at(4, ID="77", TTL="600")),
+    Case("/v3/kv/put", {**PAIR, "lease": 77}, 200, at(5)),
+    Case(
+        "/v3/lease/timetolive", {"ID": "77", "keys": True}, 200, at(5, ID="77", TTL=ANY, grantedTTL="600", keys=[FOO])
+    ),
+    Case("/v3/kv/lease/leases", {}, 200, at(5, leases=[{"ID": "77"}])),
+    Case("/v3/lease/keepalive", b'{"ID":77} {"ID":"78"}', 200, [at(5, ID="77", TTL="600"), at(5, ID="78")]),
+    Case("/v3/kv/lease/revoke", {"ID": "77"}, 200, at(6)),
 )
 MISTAKES = (
-    Ask("/v3/kv/put", b"", 400, refused(3, "etcdserver: key is not provided")),
-    Ask("/v3/kv/put", b'{"key":"Zm9v"', 400, refused(3)),
-    Ask("/v3/kv/put", b'["Zm9v"]', 400, refused(3)),
-    Ask("/v3/kv/put", {"key": "key 1", "value": BAR}, 400, refused(3)),
-    Ask("/v3/kv/range", {"key": FOO, "limit": "many"}, 400, refused(3)),
-    Ask(
+    Case("/v3/kv/put", b"", 400, refused(3, "etcdserver: key is not provided")),
+    Case("/v3/kv/put", b'{"key":"Zm9v"', 400, refused(3)),
+    Case("/v3/kv/put", b'["Zm9v"]', 400, refused(3)),
+    Case("/v3/kv/put", {"key": "key 1", "value": BAR}, 400, refused(3)),
+    Case("/v3/kv/range", {"key": FOO, "limit": "many"}, 400, refused(3)),
+    Case(
         "/v3/kv/compaction",
         {"revision": 99},
         400,
         refused(11, "etcdserver: mvcc: required revision is a future revision"),
     ),
-    Ask("/v3/lease/revoke", {"ID": 78}, 404, refused(5, "etcdserver: requested lease not found")),
-    Ask("/v3/kv/put", {"key": FOO, "value": "A" * 2_900_000}, 429, refused(8)),
+    Case("/v3/lease/revoke", {"ID": 78}, 404, refused(5, "etcdserver: requested lease not found")),
+    Case("/v3/kv/put", {"key": FOO, "value": "A" * 2_900_000}, 429, refused(8)),
 )
 PAGES = (
-    Ask("/health", None, 200, {"health": "true", "reason": ""}),
-    Ask("/health?serializable=true&exclude=NOSPACE", None, 200, {"health": "true", "reason": ""}),
-    Ask("/health", {}, 405, "Method Not Allowed\n"),
-    Ask("/livez", None, 200, "ok\n"),
-    Ask("/livez?verbose", None, 200, "[+]serializable_read ok\nok\n"),
-    Ask("/readyz?exclude=non_learner", None, 200, "ok\n"),
-    Ask("/readyz/linearizable_read?verbose", None, 200, "[+]linearizable_read ok\nok\n"),
-    Ask("/readyz/nothing", None, 404, "404 page not found\n"),
-    Ask("/", None, 404, "404 page not found\n"),
+    Case("/health", None, 200, {"health": "true", "reason": ""}),
+    Case("/health?serializable=true&exclude=NOSPACE", None, 200, {"health": "true", "reason": ""}),
+    Case("/health", {}, 405, "Method Not Allowed\n"),
+    Case("/livez", None, 200, "ok\n"),
+    Case("/livez?verbose", None, 200, "[+]serializable_read ok\nok\n"),
+    Case("/readyz?exclude=non_learner", None, 200, "ok\n"),
+    Case("/readyz/linearizable_read?verbose", None, 200, "[+]linearizable_read ok\nok\n"),
+    Case("/readyz/nothing", None, 404, "404 page not found\n"),
+    Case("/", None, 404, "404 page not found\n"),
 )
 
 
@@ -137,22 +139,22 @@ class Http:
 
 @contextmanager
 def connected(address: str) -> Iterator[Http]:
-    made = Http(address)
+    client = Http(address)
     try:
-        yield made
+        yield client
     finally:
-        made.close()
+        client.close()
 
 
 def without_ids(value: Any) -> Any:
     """Return a response with its headers reduced to the revision."""
     if isinstance(value, list):
-        return [without_ids(each) for each in value]
+        return [without_ids(item) for item in value]
     if not isinstance(value, dict):
         return value
     if "revision" in value.get("header", ()):
         value = {**value, "header": {"revision": value["header"]["revision"]}}
-    return {key: each if key == "header" else without_ids(each) for key, each in value.items()}
+    return {key: item if key == "header" else without_ids(item) for key, item in value.items()}
 
 
 def read(response: http.client.HTTPResponse) -> Any:
@@ -169,22 +171,22 @@ def same(answer: Any, expected: Any) -> bool:
     return expected is ANY or answer == expected
 
 
-def check(server: Http, transcript: tuple[Ask, ...]) -> None:
-    for ask in transcript:
-        response = server.send(ask.path, ask.body)
+def check(server: Http, transcript: tuple[Case, ...]) -> None:
+    for case in transcript:
+        response = server.send(case.path, case.body)
         answer = read(response)
         if response.status >= 400 and isinstance(answer, dict):
             answer.pop("error", None)  # see test_fields_of_an_error
-        assert response.status == ask.status, (ask.path, ask.body, answer)
-        assert same(answer, ask.answer) is True, (ask.path, ask.body, answer)
-        if ask.path.startswith("/v3"):
+        assert response.status == case.status, (case.path, case.body, answer)
+        assert same(answer, case.answer) is True, (case.path, case.body, answer)
+        if case.path.startswith("/v3"):
             assert response.getheader("Content-Type") == "application/json"
 
 
 @pytest.fixture
 def gateway(fresh_server) -> Iterator[Http]:
-    with connected(fresh_server().target) as made:
-        yield made
+    with connected(fresh_server().target) as client:
+        yield client
 
 
 def test_transcript(gateway):
@@ -219,13 +221,13 @@ def test_pages_say_why_the_server_is_unhealthy(newest_rules, gateway):
     check(
         gateway,
         (
-            Ask("/health?exclude=CORRUPT", None, 503, {"health": "false", "reason": "ALARM NOSPACE"}),
-            Ask("/health?exclude=NOSPACE", None, 503, {"health": "false", "reason": "ALARM CORRUPT"}),
-            Ask("/health?exclude=NOSPACE&exclude=CORRUPT", None, 200, {"health": "true", "reason": ""}),
-            Ask("/readyz/data_corruption", None, 503, "[-]data_corruption failed: alarm activated: CORRUPT\n\n"),
-            Ask("/readyz", None, 503, ANY),
-            Ask("/readyz?exclude=data_corruption", None, 200, "ok\n"),
-            Ask("/livez", None, 200, "ok\n"),
+            Case("/health?exclude=CORRUPT", None, 503, {"health": "false", "reason": "ALARM NOSPACE"}),
+            Case("/health?exclude=NOSPACE", None, 503, {"health": "false", "reason": "ALARM CORRUPT"}),
+            Case("/health?exclude=NOSPACE&exclude=CORRUPT", None, 200, {"health": "true", "reason": ""}),
+            Case("/readyz/data_corruption", None, 503, "[-]data_corruption failed: alarm activated: CORRUPT\n\n"),
+            Case("/readyz", None, 503, ANY),
+            Case("/readyz?exclude=data_corruption", None, 200, "ok\n"),
+            Case("/livez", None, 200, "ok\n"),
         ),
     )
 
@@ -256,12 +258,12 @@ def test_users(fresh_server):
         check(
             gateway,
             (
-                Ask("/v3/auth/user/add", root, 200, at(1)),
-                Ask("/v3/auth/role/add", {"name": "root"}, 200, at(1)),
-                Ask("/v3/auth/user/grant", {"user": "root", "role": "root"}, 200, at(1)),
-                Ask("/v3/auth/enable", {}, 200, at(1)),
-                Ask("/v3/kv/put", PAIR, 400, refused(3, "etcdserver: user name is empty")),
-                Ask("/v3/auth/authenticate", {**root, "password": "?"}, 400, refused(3)),
+                Case("/v3/auth/user/add", root, 200, at(1)),
+                Case("/v3/auth/role/add", {"name": "root"}, 200, at(1)),
+                Case("/v3/auth/user/grant", {"user": "root", "role": "root"}, 200, at(1)),
+                Case("/v3/auth/enable", {}, 200, at(1)),
+                Case("/v3/kv/put", PAIR, 400, refused(3, "etcdserver: user name is empty")),
+                Case("/v3/auth/authenticate", {**root, "password": "?"}, 400, refused(3)),
             ),
         )
         token = json.loads(gateway.send("/v3/auth/authenticate", root).read())["token"]
@@ -363,27 +365,27 @@ def test_web_pages_cannot_use_a_local_server(server, expected, header):
 @pytest.mark.unsafe("http: addresses of its own")
 def test_settings(fresh_server):
     """Separate addresses for HTTP and metrics; allowed hosts and origins."""
-    page = "http://good.example:8080"
+    origin = "http://good.example:8080"
     with closing(Port()) as http_port, closing(Port()) as metrics_port:
         addresses = [f"127.0.0.1:{port.number}" for port in (http_port, metrics_port)]
         urls = (f"--listen-client-http-urls=http://{addresses[0]}", f"--listen-metrics-urls=http://{addresses[1]}")
-        server = fresh_server(*urls, f"--cors={page}", "--host-whitelist=good.example,127.0.0.1")
+        server = fresh_server(*urls, f"--cors={origin}", "--host-whitelist=good.example,127.0.0.1")
         with connected(addresses[0]) as gateway, connected(addresses[1]) as metrics, connected(server.target) as grpc:
             check(gateway, KEYS[:2])
             assert b"grpc_server_handled_total" in metrics.send("/metrics").read()
             assert [metrics.send(path).read()[:4] for path in ("/livez", "/version")] == [b"ok\n", b"404 "]
             with pytest.raises((http.client.HTTPException, ConnectionError)):
                 grpc.send("/version")
-            allowed = gateway.send("/version", Host="good.example:80", Origin=page)
+            allowed = gateway.send("/version", Host="good.example:80", Origin=origin)
             assert allowed.status == 200
-            assert allowed.getheader("Access-Control-Allow-Origin") == page
+            assert allowed.getheader("Access-Control-Allow-Origin") == origin
             allowed.read()
             stranger = gateway.send("/version", Host="localhost")
             assert stranger.status == 421
             assert b"the Host header was unrecognized" in stranger.read()
 
 
-def test_bad_clients_disturb_nobody(server):
+def test_bad_clients_do_not_affect_others(server):
     """The clients send a partial request and stall, or send something other than HTTP."""
     begin = b"POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n"
     host, _, port = server.target.partition(":")

@@ -36,10 +36,10 @@ def learner(server_kind: str, voter: ServerProcess) -> Iterator[Wire]:
         leader.call(methods.MEMBER_ADD, rpc_pb2.MemberAddRequest(peerURLs=[server.peer_url], isLearner=True))
         both = f"--initial-cluster=default={voter.peer_url},new={server.peer_url}"
         server.start(flags=["--name=new", both, "--initial-cluster-state=existing"], wait=False)
-        made = Wire(server)
-        until(lambda: _has_key(made), "the learner to have the key")
-        yield made
-        made.close()
+        wire = Wire(server)
+        until(lambda: _has_key(wire), "the learner to have the key")
+        yield wire
+        wire.close()
         leader.close()
 
 
@@ -60,7 +60,7 @@ def test_a_learner_reports_its_status(learner: Wire) -> None:
     assert status.leader not in (0, status.header.member_id)
 
 
-def test_it_is_read_by_who_is_content_with_what_it_has(learner: Wire) -> None:
+def test_it_serves_serializable_reads(learner: Wire) -> None:
     assert keys(_read(learner, serializable=True).kvs) == [b"there"]
 
 
@@ -69,17 +69,17 @@ def test_it_refuses_everything_else(learner: Wire, expected: Callable[[str], Any
         methods.METHODS[path] for path in expected("methods: not served") if path in methods.METHODS
     }
     others = {method for method in served if method not in (methods.STATUS, methods.SNAPSHOT)} | {HEALTH}
-    answers = {method.path: _answer(learner, method) for method in others}
+    answers = {method.path: _status_of(learner, method) for method in others}
     assert answers == {method.path: (grpc.StatusCode[expected("learner: refusal")], TEXT) for method in others}
 
 
 def test_its_snapshot(learner: Wire, expected: Callable[[str], Any]) -> None:
-    code, text = _answer(learner, methods.SNAPSHOT)
+    code, text = _status_of(learner, methods.SNAPSHOT)
     known = {(grpc.StatusCode.OK, ""): "answered", (grpc.StatusCode[expected("learner: refusal")], TEXT): "refused"}
     assert known.get((code, text), "not served") == expected("learner: snapshot")
 
 
-def _answer(wire: Wire, method: Method) -> tuple[grpc.StatusCode, str]:
+def _status_of(wire: Wire, method: Method) -> tuple[grpc.StatusCode, str]:
     """Return the status code and message for an empty request. An empty range request is linearizable."""
     if method.kind is Kind.UNARY:
         call: Any = wire.channel.unary_unary(method.path).future(b"", timeout=10)

@@ -21,7 +21,7 @@ def test_server_picks_a_positive_id(wire, lease):
 
 
 @pytest.mark.parametrize("wished", [1, 123456, 2**63 - 1])
-def test_wished_id_is_granted(wire, lease, wished):
+def test_requested_id_is_granted(wire, lease, wished):
     assert lease(600, wished) == wished
 
 

@@ -44,9 +44,9 @@ def test_lease_without_keys_expires_without_a_revision(fresh):
 
 def test_keep_alive_prolongs(quick, prefix):
     kept = quick.grant(1).ID
-    left = quick.grant(1).ID
+    abandoned = quick.grant(1).ID
     quick.put(prefix + b"kept", lease=kept)
-    quick.put(prefix + b"left", lease=left)
+    quick.put(prefix + b"left", lease=abandoned)
     stream = quick.stream(methods.LEASE_KEEP_ALIVE)
     stop = threading.Event()
 

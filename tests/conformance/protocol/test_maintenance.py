@@ -105,7 +105,7 @@ def test_status_names_the_alarm(fresh):
 
 
 @pytest.mark.unsafe("alarm: unknown type")
-def test_status_names_an_alarm_of_a_type_nobody_knows_by_its_number(fresh):
+def test_status_names_an_alarm_of_an_unknown_type_by_its_number(fresh):
     """Any client may raise an alarm, and it persists. Status must keep working afterwards."""
     wire = fresh()
     assert alarms(wire.alarm(ACTIVATE, 5, 9)) == [(5, 9)]

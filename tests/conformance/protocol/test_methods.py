@@ -11,7 +11,7 @@ BLOCKING = {"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign", "/v3electi
 CRASHING = {"/etcdserverpb.Auth/RoleGrantPermission"}  # without permission it crashes 3.4 and 3.5
 
 
-def answered(wire, path):
+def status_code(wire, path):
     """Return the status code for an empty request."""
     method = methods.METHODS[path]
     timeout = 0.3 if path in BLOCKING else 10
@@ -37,7 +37,7 @@ def test_methods_are_served_or_named(fresh, expected):
     refused = {
         path
         for path in methods.METHODS
-        if path not in CRASHING and answered(wire, path) is grpc.StatusCode.UNIMPLEMENTED
+        if path not in CRASHING and status_code(wire, path) is grpc.StatusCode.UNIMPLEMENTED
     }
     assert refused == expected("methods: not served") - CRASHING
 

@@ -31,7 +31,7 @@ NO_RESPONSE = Status(statuses.OK, "the stream ended without a response")
 TOKEN_SECONDS = 3
 FLAGS = (f"--auth-token-ttl={TOKEN_SECONDS}", "--bcrypt-cost=4", "--unsafe-no-fsync")
 CALLERS = ("nobody", "invalid", "expired", "owner", "stranger", "root")
-MAY = {
+ALLOWED_CALLERS = {
     "everybody": CALLERS,
     "valid": ("nobody", "owner", "stranger", "root"),
     "user": ("owner", "stranger", "root"),
@@ -40,9 +40,9 @@ MAY = {
 }
 
 
-def answer_to(caller: str, row: Row) -> Status:
+def expected_status(caller: str, row: Row) -> Status:
     """The expected status of a call."""
-    if caller in MAY[row.who]:
+    if caller in ALLOWED_CALLERS[row.who]:
         return row.answer
     if row.method is methods.OBSERVE:
         return NO_RESPONSE  # etcd gives no reason
@@ -53,7 +53,7 @@ def answer_to(caller: str, row: Row) -> Status:
     return Status(statuses.UNKNOWN, refusal.text) if row.method.path.startswith("/v3") else refusal
 
 
-class House:
+class AuthServer:
     """A server with authentication, its users, and their tokens."""
 
     def __init__(self, wire: Wire) -> None:
@@ -61,29 +61,29 @@ class House:
         self.numbers = itertools.count(1)
         self._tokens: dict[str, tuple[float, str]] = {}
         for user, role in (("root", "root"), ("owner", "keeper"), ("stranger", "")):
-            self.ask(methods.USER_ADD, pb.AuthUserAddRequest(name=user, password=user))
+            self.call(methods.USER_ADD, pb.AuthUserAddRequest(name=user, password=user))
             if role:
-                self.ask(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
-                self.ask(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=user, role=role))
+                self.call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
+                self.call(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=user, role=role))
         for kind, key, end in (("READWRITE", b"m/", b"m0"), ("READ", b"one", b""), ("WRITE", b"write", b"")):
             permission = auth_pb2.Permission(permType=kind, key=key, range_end=end)
-            self.ask(methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="keeper", perm=permission))
+            self.call(methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="keeper", perm=permission))
         self.enable()
         self.expired = self._wait_until_expired()
 
     def enable(self) -> None:
         """Enable authentication, which invalidates all earlier tokens."""
-        self.ask(methods.AUTH_ENABLE, pb.AuthEnableRequest())
+        self.call(methods.AUTH_ENABLE, pb.AuthEnableRequest())
         self._tokens.clear()
 
-    def ask(self, method: Method, request: Any, *metadata: tuple[str, str]) -> Any:
+    def call(self, method: Method, request: Any, *metadata: tuple[str, str]) -> Any:
         return self.wire.call(method, request, metadata=metadata)
 
     def as_root(self, method: Method, request: Any) -> Any:
-        return self.ask(method, request, *self.metadata("root"))
+        return self.call(method, request, *self.metadata("root"))
 
     def login(self, user: str) -> str:
-        return str(self.ask(methods.AUTHENTICATE, pb.AuthenticateRequest(name=user, password=user)).token)
+        return str(self.call(methods.AUTHENTICATE, pb.AuthenticateRequest(name=user, password=user)).token)
 
     def _wait_until_expired(self) -> str:
         """Return an expired token. Using a token renews it, so others of the same age are probed, once each."""
@@ -91,7 +91,7 @@ class House:
         for token in others:
             threading.Event().wait(0.25)
             try:
-                self.ask(methods.KV_RANGE, pb.RangeRequest(key=b"m/"), ("token", token))
+                self.call(methods.KV_RANGE, pb.RangeRequest(key=b"m/"), ("token", token))
             except grpc.RpcError:
                 return expired
         pytest.fail("tokens do not expire")
@@ -150,7 +150,7 @@ class House:
         metadata = self.metadata(caller)
         try:
             if method.kind is Kind.UNARY:
-                self.ask(method, request, *metadata)
+                self.call(method, request, *metadata)
             elif method.kind is Kind.SERVER_STREAM:
                 stream = self.wire.channel.unary_stream(method.path)
                 call = stream(request.SerializeToString(), metadata=metadata, timeout=PATIENCE)
@@ -172,7 +172,7 @@ class House:
         if not isinstance(response, pb.WatchResponse) or not response.canceled:
             return OK
         code, _, text = response.cancel_reason.removeprefix("rpc error: code = ").partition(" desc = ")
-        return _status(next(each for each in grpc.StatusCode if each.name.replace("_", "") == code.upper()), text)
+        return _status(next(status for status in grpc.StatusCode if status.name.replace("_", "") == code.upper()), text)
 
 
 def _status(code: grpc.StatusCode, text: str | None) -> Status:
@@ -184,20 +184,20 @@ class Row(NamedTuple):
 
     method: Method
     who: str
-    request: Callable[[House], Any]
+    request: Callable[[AuthServer], Any]
     answer: Status = OK
 
 
-def watch(key: bytes, end: bytes = b"") -> Callable[[House], Any]:
-    return lambda house: pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key, range_end=end))
+def watch(key: bytes, end: bytes = b"") -> Callable[[AuthServer], Any]:
+    return lambda auth: pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key, range_end=end))
 
 
-def txn(*operations: pb.RequestOp, **fields: Any) -> Callable[[House], Any]:
-    return lambda house: pb.TxnRequest(success=operations, **fields)
+def txn(*operations: pb.RequestOp, **fields: Any) -> Callable[[AuthServer], Any]:
+    return lambda auth: pb.TxnRequest(success=operations, **fields)
 
 
-def exactly(request: Any) -> Callable[[House], Any]:
-    return lambda house: request
+def exactly(request: Any) -> Callable[[AuthServer], Any]:
+    return lambda auth: request
 
 
 NO_MEMBER = statuses.MEMBER_NOT_FOUND
@@ -215,9 +215,9 @@ TABLE: dict[str, Row] = {
     "put": Row(methods.KV_PUT, "owner", exactly(pb.PutRequest(key=b"m/a"))),
     "put, read only": Row(methods.KV_PUT, "admin", exactly(pb.PutRequest(key=b"one"))),
     "put, previous value": Row(methods.KV_PUT, "admin", exactly(pb.PutRequest(key=b"write", prev_kv=True))),
-    "put, own lease": Row(methods.KV_PUT, "owner", lambda house: pb.PutRequest(key=b"m/b", lease=house.lease(b"m/c"))),
+    "put, own lease": Row(methods.KV_PUT, "owner", lambda auth: pb.PutRequest(key=b"m/b", lease=auth.lease(b"m/c"))),
     "put, foreign lease": Row(
-        methods.KV_PUT, "admin", lambda house: pb.PutRequest(key=b"m/b", lease=house.lease(b"foreign"))
+        methods.KV_PUT, "admin", lambda auth: pb.PutRequest(key=b"m/b", lease=auth.lease(b"foreign"))
     ),
     "delete": Row(methods.KV_DELETE_RANGE, "owner", exactly(pb.DeleteRangeRequest(key=b"m/z", prev_kv=True))),
     "delete, previous value": Row(
@@ -241,25 +241,23 @@ TABLE: dict[str, Row] = {
     "watch, all keys": Row(methods.WATCH, "admin", watch(b"", b"\0")),
     # leases
     "lease grant": Row(methods.LEASE_GRANT, "user", exactly(pb.LeaseGrantRequest(TTL=600))),
-    "lease revoke": Row(methods.LEASE_REVOKE, "owner", lambda house: pb.LeaseRevokeRequest(ID=house.lease(b"m/l"))),
-    "lease revoke, no keys": Row(methods.LEASE_REVOKE, "user", lambda house: pb.LeaseRevokeRequest(ID=house.lease())),
-    "keep alive": Row(
-        methods.LEASE_KEEP_ALIVE, "owner", lambda house: pb.LeaseKeepAliveRequest(ID=house.lease(b"m/l"))
-    ),
+    "lease revoke": Row(methods.LEASE_REVOKE, "owner", lambda auth: pb.LeaseRevokeRequest(ID=auth.lease(b"m/l"))),
+    "lease revoke, no keys": Row(methods.LEASE_REVOKE, "user", lambda auth: pb.LeaseRevokeRequest(ID=auth.lease())),
+    "keep alive": Row(methods.LEASE_KEEP_ALIVE, "owner", lambda auth: pb.LeaseKeepAliveRequest(ID=auth.lease(b"m/l"))),
     "keep alive, unknown lease": Row(methods.LEASE_KEEP_ALIVE, "user", exactly(pb.LeaseKeepAliveRequest(ID=5))),
     "time to live": Row(
-        methods.LEASE_TIME_TO_LIVE, "user", lambda house: pb.LeaseTimeToLiveRequest(ID=house.lease(b"m/l"))
+        methods.LEASE_TIME_TO_LIVE, "user", lambda auth: pb.LeaseTimeToLiveRequest(ID=auth.lease(b"m/l"))
     ),
     "time to live, keys": Row(
-        methods.LEASE_TIME_TO_LIVE, "owner", lambda house: pb.LeaseTimeToLiveRequest(ID=house.lease(b"m/l"), keys=True)
+        methods.LEASE_TIME_TO_LIVE, "owner", lambda auth: pb.LeaseTimeToLiveRequest(ID=auth.lease(b"m/l"), keys=True)
     ),
-    "leases": Row(methods.LEASE_LEASES, "admin", lambda house: [house.lease(b"foreign"), pb.LeaseLeasesRequest()][1]),
+    "leases": Row(methods.LEASE_LEASES, "admin", lambda auth: [auth.lease(b"foreign"), pb.LeaseLeasesRequest()][1]),
     # cluster
     "member list": Row(methods.MEMBER_LIST, "user", exactly(pb.MemberListRequest(linearizable=True))),
     "member add": Row(
         methods.MEMBER_ADD,
         "admin",
-        lambda house: pb.MemberAddRequest(peerURLs=[house.wire.server.peer_url]),
+        lambda auth: pb.MemberAddRequest(peerURLs=[auth.wire.server.peer_url]),
         statuses.PEER_URLS_EXIST,
     ),
     "member remove": Row(methods.MEMBER_REMOVE, "admin", exactly(pb.MemberRemoveRequest(ID=5)), NO_MEMBER),
@@ -295,64 +293,64 @@ TABLE: dict[str, Row] = {
     "user add": Row(
         methods.USER_ADD,
         "admin",
-        lambda house: pb.AuthUserAddRequest(name=f"new{next(house.numbers)}", password="x"),
+        lambda auth: pb.AuthUserAddRequest(name=f"new{next(auth.numbers)}", password="x"),
     ),
     "user get, itself": Row(methods.USER_GET, "owner", exactly(pb.AuthUserGetRequest(name="owner"))),
     "user get, other": Row(methods.USER_GET, "admin", exactly(pb.AuthUserGetRequest(name="root"))),
     "user list": Row(methods.USER_LIST, "admin", exactly(pb.AuthUserListRequest())),
-    "user delete": Row(methods.USER_DELETE, "admin", lambda house: pb.AuthUserDeleteRequest(name=house.user())),
+    "user delete": Row(methods.USER_DELETE, "admin", lambda auth: pb.AuthUserDeleteRequest(name=auth.user())),
     "user delete, root": Row(
         methods.USER_DELETE, "admin", exactly(pb.AuthUserDeleteRequest(name="root")), statuses.INVALID_AUTH_MANAGEMENT
     ),
     "change password": Row(
         methods.USER_CHANGE_PASSWORD,
         "admin",
-        lambda house: pb.AuthUserChangePasswordRequest(name=house.user(), password="y"),
+        lambda auth: pb.AuthUserChangePasswordRequest(name=auth.user(), password="y"),
     ),
     "grant role": Row(
         methods.USER_GRANT_ROLE,
         "admin",
-        lambda house: pb.AuthUserGrantRoleRequest(user=house.user(), role=house.role()),
+        lambda auth: pb.AuthUserGrantRoleRequest(user=auth.user(), role=auth.role()),
     ),
     "revoke role": Row(
-        methods.USER_REVOKE_ROLE, "admin", lambda house: pb.AuthUserRevokeRoleRequest(**house.user_with_role())
+        methods.USER_REVOKE_ROLE, "admin", lambda auth: pb.AuthUserRevokeRoleRequest(**auth.user_with_role())
     ),
-    "role add": Row(methods.ROLE_ADD, "admin", lambda house: pb.AuthRoleAddRequest(name=f"new{next(house.numbers)}")),
+    "role add": Row(methods.ROLE_ADD, "admin", lambda auth: pb.AuthRoleAddRequest(name=f"new{next(auth.numbers)}")),
     "role get, own": Row(methods.ROLE_GET, "owner", exactly(pb.AuthRoleGetRequest(role="keeper"))),
     "role get, other": Row(methods.ROLE_GET, "admin", exactly(pb.AuthRoleGetRequest(role="root"))),
     "role list": Row(methods.ROLE_LIST, "admin", exactly(pb.AuthRoleListRequest())),
-    "role delete": Row(methods.ROLE_DELETE, "admin", lambda house: pb.AuthRoleDeleteRequest(role=house.role())),
+    "role delete": Row(methods.ROLE_DELETE, "admin", lambda auth: pb.AuthRoleDeleteRequest(role=auth.role())),
     "grant permission": Row(
         methods.ROLE_GRANT_PERMISSION,
         "admin",
-        lambda house: pb.AuthRoleGrantPermissionRequest(name=house.role(), perm=auth_pb2.Permission(key=b"y")),
+        lambda auth: pb.AuthRoleGrantPermissionRequest(name=auth.role(), perm=auth_pb2.Permission(key=b"y")),
     ),
     "revoke permission": Row(
         methods.ROLE_REVOKE_PERMISSION,
         "admin",
-        lambda house: pb.AuthRoleRevokePermissionRequest(role=house.role(), key=b"x"),
+        lambda auth: pb.AuthRoleRevokePermissionRequest(role=auth.role(), key=b"x"),
     ),
     # locks and elections
-    "lock": Row(methods.LOCK, "owner", lambda house: lock_pb2.LockRequest(name=house.name(), lease=house.lease())),
+    "lock": Row(methods.LOCK, "owner", lambda auth: lock_pb2.LockRequest(name=auth.name(), lease=auth.lease())),
     "unlock": Row(methods.UNLOCK, "owner", exactly(lock_pb2.UnlockRequest(key=b"m/lock/1"))),
     "campaign": Row(
-        methods.CAMPAIGN, "owner", lambda house: election_pb2.CampaignRequest(name=house.name(), lease=house.lease())
+        methods.CAMPAIGN, "owner", lambda auth: election_pb2.CampaignRequest(name=auth.name(), lease=auth.lease())
     ),
     "proclaim": Row(
-        methods.PROCLAIM, "owner", lambda house: election_pb2.ProclaimRequest(leader=house.leader(), value=b"x")
+        methods.PROCLAIM, "owner", lambda auth: election_pb2.ProclaimRequest(leader=auth.leader(), value=b"x")
     ),
-    "leader": Row(methods.LEADER, "owner", lambda house: election_pb2.LeaderRequest(name=house.leader().name)),
-    "observe": Row(methods.OBSERVE, "owner", lambda house: election_pb2.LeaderRequest(name=house.leader().name)),
-    "resign": Row(methods.RESIGN, "owner", lambda house: election_pb2.ResignRequest(leader=house.leader())),
+    "leader": Row(methods.LEADER, "owner", lambda auth: election_pb2.LeaderRequest(name=auth.leader().name)),
+    "observe": Row(methods.OBSERVE, "owner", lambda auth: election_pb2.LeaderRequest(name=auth.leader().name)),
+    "resign": Row(methods.RESIGN, "owner", lambda auth: election_pb2.ResignRequest(leader=auth.leader())),
 }
 
 
 @pytest.fixture(scope="session")
-def house(server_kind: str, newest_rules: None) -> Iterator[House]:
+def auth(server_kind: str, newest_rules: None) -> Iterator[AuthServer]:
     # A server that is not told about a cluster opens no peer port, and refuses to add members.
     with make_server(server_kind, flags=(*FLAGS, "--initial-cluster-state=new")) as server:
         wire = Wire(server.start())
-        yield House(wire)
+        yield AuthServer(wire)
         wire.close()
 
 
@@ -361,13 +359,13 @@ def test_the_table_has_every_method() -> None:
 
 
 @pytest.mark.parametrize("call", TABLE)
-def test_who_may_call_what(house: House, call: str) -> None:
+def test_who_may_call_what(auth: AuthServer, call: str) -> None:
     row = TABLE[call]
-    if row.method.path in BY_CASE["methods: not served"].answer(house.wire.kind):
+    if row.method.path in BY_CASE["methods: not served"].answer(auth.wire.kind):
         pytest.skip("this server does not serve the method")
     answers = {}
     for caller in CALLERS:
-        answers[caller] = house.status(row.method, row.request(house), caller)
+        answers[caller] = auth.status(row.method, row.request(auth), caller)
         if row.method is methods.AUTH_DISABLE and caller == "root":
-            house.enable()
-    assert answers == {caller: answer_to(caller, row) for caller in CALLERS}
+            auth.enable()
+    assert answers == {caller: expected_status(caller, row) for caller in CALLERS}

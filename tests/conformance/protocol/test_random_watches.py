@@ -68,7 +68,7 @@ class Streams:
         """Watchers that may have had to catch up."""
         return [number for number, watcher in self._ours.watchers.items() if watcher.start_revision]
 
-    def ask(self, request: rpc_pb2.WatchRequest) -> None:
+    def send(self, request: rpc_pb2.WatchRequest) -> None:
         """Send the same request to both."""
         if request.HasField("create_request"):
             self._ours.create(request.create_request)
@@ -76,15 +76,15 @@ class Streams:
             self._ours.cancel(request.cancel_request.watch_id)
         self._theirs.send(request)
 
-    def hear(self) -> tuple[Received, Received]:
+    def receive(self) -> tuple[Received, Received]:
         """Read all pending responses from the state machine, and the same amount from the server."""
         finish(self._hub.catch_up())
         ours: Received = {}
         while (response := self._ours.pop()) is not None:
-            note(rpc_pb2.WatchResponse.FromString(response), ours)
+            record(rpc_pb2.WatchResponse.FromString(response), ours)
         theirs: Received = {}
         while size(theirs) < size(ours):
-            note(self._theirs.receive(), theirs)
+            record(self._theirs.receive(), theirs)
         return ours, theirs
 
 
@@ -92,16 +92,16 @@ def cancel(watch_id: int) -> rpc_pb2.WatchRequest:
     return rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=watch_id))
 
 
-def note(response: rpc_pb2.WatchResponse, reported: Received) -> None:
+def record(response: rpc_pb2.WatchResponse, received: Received) -> None:
     """Append a response to its watcher's record."""
-    said = reported.setdefault(response.watch_id, [])
+    entries = received.setdefault(response.watch_id, [])
     if not response.events:
-        said.append((response.created, response.canceled, response.compact_revision, response.cancel_reason))
-    said.extend(response.events)
+        entries.append((response.created, response.canceled, response.compact_revision, response.cancel_reason))
+    entries.extend(response.events)
 
 
-def size(reported: Received) -> int:
-    return sum(map(len, reported.values()))
+def size(received: Received) -> int:
+    return sum(map(len, received.values()))
 
 
 @pytest.mark.parametrize("seed", [30])
@@ -114,25 +114,25 @@ def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expect
         requests = Requests(seed, without=("range", "time_to_live", "hash_kv"))
         watches = Watches(requests)
         streams = Streams(machine, wire)
-        heard = 0
+        received_count = 0
         for number in range(STEPS):
             requests.revision = machine.sm.revision
             requests.compacted = machine.sm.compact_revision
             kind, request = ("watch", None) if requests.maybe(0.2) else requests.next()
             if kind == "watch":
                 request = watches.next(streams.watchers)
-                streams.ask(request)
+                streams.send(request)
             else:
                 # A compaction cancels lagging watchers, and there is no way to tell whether a silent watcher is
                 # lagging.
                 for watcher in streams.from_past() if kind == "compaction" else ():
-                    streams.ask(cancel(watcher))
+                    streams.send(cancel(watcher))
                 assert answer_of_machine(machine, kind, request) == answer_of_server(wire, kind, request)
                 for _ in machine.sm.compaction_steps():
                     pass
-            ours, theirs = streams.hear()
-            heard += size(ours)
+            ours, theirs = streams.receive()
+            received_count += size(ours)
             if ours != theirs:
                 pytest.fail(f"seed {seed}, step {number}: {kind}\n{request}\nmachine: {ours}\n{server_kind}: {theirs}")
-        assert heard > STEPS // 5
+        assert received_count > STEPS // 5
         wire.close()

@@ -31,7 +31,7 @@ def names(response, prefix):
     return b"".join(kv.key[len(prefix) :] for kv in response.kvs).decode()
 
 
-def all_of(wire, prefix, **fields):
+def read_names(wire, prefix, **fields):
     return names(wire.range(prefix, end_of(prefix), **fields), prefix)
 
 
@@ -182,7 +182,7 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
 )
 @pytest.mark.parametrize("sort", [NONE, ASCEND, DESCEND], ids=["none", "ascend", "descend"])
 def test_sorting(wire, letters, target, order, sort):
-    found = all_of(wire, letters, sort_order=sort, sort_target=target)
+    found = read_names(wire, letters, sort_order=sort, sort_target=target)
     assert found == (order[::-1] if sort == DESCEND else order)
 
 
@@ -201,7 +201,7 @@ def test_sort_by_value_with_keys_only_uses_the_values(wire, letters):
 
 @pytest.mark.parametrize(("sort", "found"), [(NONE, "ab"), (ASCEND, "ea")], ids=["none", "ascend"])
 def test_unordered_sort_cuts_by_key_first(wire, letters, sort, found):
-    assert all_of(wire, letters, sort_order=sort, sort_target=VALUE, limit=2) == found
+    assert read_names(wire, letters, sort_order=sort, sort_target=VALUE, limit=2) == found
 
 
 @pytest.mark.parametrize("target", [VERSION, CREATE, MOD, VALUE], ids=["version", "create", "mod", "value"])
@@ -221,7 +221,7 @@ def test_unknown_sort_order(wire, letters, order, expected):
         with refused(INVALID_SORT):
             wire.range(letters, end_of(letters), sort_order=order)
     else:
-        assert all_of(wire, letters, sort_order=order) == "abcde"
+        assert read_names(wire, letters, sort_order=order) == "abcde"
 
 
 @pytest.mark.unsafe("range: unknown sort_target")
@@ -267,7 +267,7 @@ def history(wire, prefix):
 )
 def test_filter_by_revision(wire, history, field, offset, found):
     prefix, before = history
-    assert all_of(wire, prefix, **{field: before + offset}) == found
+    assert read_names(wire, prefix, **{field: before + offset}) == found
 
 
 def test_count_ignores_filters(wire, history):
@@ -289,20 +289,20 @@ def test_more_is_counted_after_the_filters(wire, history, limit, found, more):
 @pytest.mark.parametrize("field", ["max_mod_revision", "max_create_revision"])
 def test_negative_maximum_filters_everything(wire, history, field):
     prefix, _ = history
-    assert all_of(wire, prefix, **{field: -1}) == ""
+    assert read_names(wire, prefix, **{field: -1}) == ""
 
 
 @pytest.mark.parametrize("field", ["min_mod_revision", "min_create_revision"])
 def test_negative_minimum_filters_nothing(wire, history, field):
     prefix, _ = history
-    assert all_of(wire, prefix, **{field: -1}) == "abcd"
+    assert read_names(wire, prefix, **{field: -1}) == "abcd"
 
 
 def test_filter_with_unordered_sort_sorts_before_the_limit(wire, prefix):
     for name, value in ((b"1", b"b"), (b"2", b"c"), (b"3", b"a")):
         wire.put(prefix + name, value)
     fields = {"sort_target": VALUE, "limit": 1, "min_mod_revision": 1}
-    assert all_of(wire, prefix, **fields) == "3"
+    assert read_names(wire, prefix, **fields) == "3"
 
 
 def test_filter_on_a_single_key(wire, prefix):
@@ -328,7 +328,7 @@ def test_range_stream_sends_the_same_in_parts(wire, prefix, expected):
         call = wire.channel.unary_stream(
             methods.KV_RANGE_STREAM.path, rpc_pb2.RangeRequest.SerializeToString, rpc_pb2.RangeStreamResponse.FromString
         )
-        return [each.range_response for each in call(rpc_pb2.RangeRequest(**fields), timeout=PATIENCE)]
+        return [part.range_response for part in call(rpc_pb2.RangeRequest(**fields), timeout=PATIENCE)]
 
     for fields in ({}, {"limit": 15}, {"count_only": True}, {"keys_only": True, "limit": 1}):
         whole = wire.range(prefix, end_of(prefix), **fields)

@@ -16,7 +16,7 @@ from tests.conformance.wire import compare, end_of, op_delete, op_put, op_range,
 EMPTY_OP = rpc_pb2.RequestOp()
 
 
-def true(prefix):
+def always_true(prefix):
     return compare(prefix, "version", ">", -1)
 
 
@@ -84,7 +84,7 @@ def test_key_put_twice(wire, prefix, branch):
 
 
 def test_branches_are_independent_of_each_other(wire, prefix):
-    assert wire.txn([true(prefix)], [op_put(prefix)], [op_put(prefix), op_delete(prefix + b"x")]).succeeded
+    assert wire.txn([always_true(prefix)], [op_put(prefix)], [op_put(prefix), op_delete(prefix + b"x")]).succeeded
 
 
 @pytest.mark.parametrize("first", ["put", "delete"])
@@ -108,8 +108,8 @@ def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
     stream.create(b"\0", b"\0")
     ops = [op_put(b"zz", b"v"), op_delete(b"k", b"\0")]
     revision = wire.txn(success=ops if put_first else ops[::-1]).header.revision
-    got = stream.events(2 if put_first else 1)
-    assert [(event.type, event.kv.key, event.kv.mod_revision) for event in got] == [
+    events = stream.events(2 if put_first else 1)
+    assert [(event.type, event.kv.key, event.kv.mod_revision) for event in events] == [
         (kind, b"zz", revision) for kind in ((0, 1) if put_first else (0,))
     ]
 
@@ -130,7 +130,7 @@ def test_two_nested_txns_put_one_key(wire, prefix):
 
 
 def test_branches_of_one_nested_txn_may_put_the_same_key(wire, prefix):
-    assert wire.txn(success=[op_txn([true(prefix)], [op_put(prefix)], [op_put(prefix)])]).succeeded
+    assert wire.txn(success=[op_txn([always_true(prefix)], [op_put(prefix)], [op_put(prefix)])]).succeeded
 
 
 def test_nested_put_of_an_outer_deleted_key(wire, prefix):
@@ -170,7 +170,7 @@ def test_duplicates_inside_a_nested_txn(wire, prefix):
 def test_128_are_enough_and_129_too_many(wire, prefix, part):
     def some(number):
         if part == "compare":
-            return [true(prefix)] * number
+            return [always_true(prefix)] * number
         return [op_range(prefix)] * number
 
     wire.txn(**{part: some(128)})
@@ -179,7 +179,7 @@ def test_128_are_enough_and_129_too_many(wire, prefix, part):
 
 
 def test_parts_are_counted_apart(wire, prefix):
-    wire.txn([true(prefix)] * 128, [op_range(prefix)] * 128, [op_range(prefix)] * 128)
+    wire.txn([always_true(prefix)] * 128, [op_range(prefix)] * 128, [op_range(prefix)] * 128)
 
 
 def test_nested_budget_is_what_the_outer_list_leaves(wire, prefix):
@@ -191,7 +191,7 @@ def test_nested_budget_is_what_the_outer_list_leaves(wire, prefix):
 
 def test_nested_budget_counts_the_longest_outer_list(wire, prefix):
     with refused(TOO_MANY_OPS):
-        wire.txn([true(prefix)] * 100, [op_txn(success=[op_range(prefix)] * 29)])
+        wire.txn([always_true(prefix)] * 100, [op_txn(success=[op_range(prefix)] * 29)])
 
 
 def test_nested_txns_do_not_share_their_budget(wire, prefix):

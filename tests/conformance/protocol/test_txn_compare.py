@@ -40,7 +40,7 @@ def operands(kv, target):
 )
 def test_operator_has_the_stored_side_on_its_left(wire, stored, target, operator, below, same, above):
     lower, equal, higher = operands(stored, target)
-    found = tuple(holds(wire, compare(stored.key, target, operator, each)) for each in (lower, equal, higher))
+    found = tuple(holds(wire, compare(stored.key, target, operator, operand)) for operand in (lower, equal, higher))
     assert found == (below, same, above)
 
 

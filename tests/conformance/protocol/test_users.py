@@ -40,7 +40,7 @@ def grant(role: str, **fields: Any) -> pb.AuthRoleGrantPermissionRequest:
     return pb.AuthRoleGrantPermissionRequest(name=role, perm=permission(**fields))
 
 
-BEFORE = [
+BEFORE_ENABLING = [
     (methods.AUTHENTICATE, pb.AuthenticateRequest(name="root", password="x"), statuses.AUTH_NOT_ENABLED),
     (methods.AUTH_ENABLE, pb.AuthEnableRequest(), statuses.ROOT_USER_MISSING),
     (methods.USER_ADD, pb.AuthUserAddRequest(name="root", password="secret"), OK),
@@ -73,7 +73,7 @@ BEFORE = [
     (methods.AUTH_ENABLE, pb.AuthEnableRequest(), OK),
 ]
 
-AFTER = [
+AFTER_ENABLING = [
     (methods.AUTHENTICATE, pb.AuthenticateRequest(name="root", password="x"), statuses.AUTH_FAILED),
     (methods.AUTHENTICATE, pb.AuthenticateRequest(name="none", password="x"), statuses.AUTH_FAILED),
     (methods.AUTHENTICATE, pb.AuthenticateRequest(name="cert", password="x"), statuses.NO_PASSWORD_USER),
@@ -102,19 +102,19 @@ def login(wire: Wire, name: str = "root", password: str = "secret") -> tuple[str
 
 def enable(wire: Wire) -> None:
     """Enable authentication with the user ``root``."""
-    for method, request, answer in BEFORE:
+    for method, request, answer in BEFORE_ENABLING:
         if answer == OK:
             wire.call(method, request)
 
 
 def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
     wire = fresh(*FLAGS)
-    for method, request, answer in BEFORE:
+    for method, request, answer in BEFORE_ENABLING:
         assert status_of(wire, method, request) == answer, (method.path, request)
     token = login(wire)
     role = wire.call(methods.ROLE_GET, pb.AuthRoleGetRequest(role="r"), metadata=(token,))
     assert list(role.perm) == [permission(b"a", b"\0"), permission(b"k", b"l", "WRITE")]
-    for method, request, answer in AFTER:
+    for method, request, answer in AFTER_ENABLING:
         assert status_of(wire, method, request, token) == answer, (method.path, request)
     status = wire.call(methods.AUTH_STATUS, pb.AuthStatusRequest())
     assert status.enabled is False

@@ -36,7 +36,7 @@ def test_ids_count_from_zero_on_each_stream(wire, prefix):
 
 
 @pytest.mark.parametrize("watch_id", [7, 2**62, -5], ids=["small", "large", "negative"])
-def test_wished_id_is_used(wire, prefix, watch_id):
+def test_requested_id_is_used(wire, prefix, watch_id):
     stream = wire.watch()
     assert stream.create(prefix, watch_id=watch_id).watch_id == watch_id
     wire.put(prefix)
@@ -47,9 +47,9 @@ def test_confirmations_and_rejections_arrive_in_order(wire, prefix):
     """A rejection has no ID, so a client that creates watchers concurrently relies on this."""
     stream = wire.watch()
     ids = range(2**32, 2**32 + 128)
-    for each in ids:
-        stream.request_create(prefix, b"" if each % 5 else prefix, watch_id=each)
-    assert [stream.receive().watch_id for _ in ids] == [each if each % 5 else -1 for each in ids]
+    for watch_id in ids:
+        stream.request_create(prefix, b"" if watch_id % 5 else prefix, watch_id=watch_id)
+    assert [stream.receive().watch_id for _ in ids] == [watch_id if watch_id % 5 else -1 for watch_id in ids]
 
 
 def test_automatic_ids_skip_those_in_use(wire, prefix):

@@ -14,9 +14,9 @@ NODELETE = 1
 @pytest.fixture
 def stream(wire, prefix) -> WatchStream:
     """A stream with one watcher on the whole prefix."""
-    made = wire.watch()
-    made.create(prefix, end_of(prefix))
-    return made
+    stream = wire.watch()
+    stream.create(prefix, end_of(prefix))
+    return stream
 
 
 def test_put_event_is_the_whole_record(wire, prefix, stream, lease):
@@ -172,14 +172,14 @@ def test_history_is_split_too(wire, large):
     start = wire.get(large + b"0").mod_revision
     stream = wire.watch()
     stream.create(large, end_of(large), fragment=True, start_revision=start)
-    got: list[bytes] = []
-    flags: list[bool] = []
-    while len(got) < 5:
+    received_keys: list[bytes] = []
+    fragment_flags: list[bool] = []
+    while len(received_keys) < 5:
         response = stream.receive()
         if wire.kind.startswith("etcd") and len(response.events) == 5:
             raise TooSlow("etcd read the history before it had sent the confirmation")
         assert response.ByteSize() < 2 * 1024 * 1024
-        flags.append(response.fragment)
-        got += [event.kv.key for event in response.events]
-    assert got == [large + b"%d" % number for number in range(5)]
-    assert flags[-1] is False
+        fragment_flags.append(response.fragment)
+        received_keys += [event.kv.key for event in response.events]
+    assert received_keys == [large + b"%d" % number for number in range(5)]
+    assert fragment_flags[-1] is False

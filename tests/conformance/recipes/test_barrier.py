@@ -16,17 +16,17 @@ def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> N
     acted: list[int] = []
     indexes: list[list[int]] = [[], [], []]
 
-    def work(who: coord.Client) -> None:
-        barrier = who.barrier("step", 3, timeout=PATIENCE, action=lambda: acted.append(len(acted)))
+    def work(party: coord.Client) -> None:
+        barrier = party.barrier("step", 3, timeout=PATIENCE, action=lambda: acted.append(len(acted)))
         for turn in range(3):
             index = barrier.wait()
             indexes[turn].append(index)
             assert len(acted) >= turn + 1
 
-    for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    for join in [in_thread(lambda party=party: work(party)) for party in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
     assert acted == [0, 1, 2]
-    assert [sorted(each) for each in indexes] == [[0, 1, 2]] * 3
+    assert [sorted(of_turn) for of_turn in indexes] == [[0, 1, 2]] * 3
     assert [item.key for item in stored(client)] == [b"coord/cyclic-barriers/step/round"]
 
 

@@ -42,21 +42,21 @@ async def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     async with (
         asyncio.timeout(PATIENCE),
         coord.aio.connect(server.endpoint, namespace=prefix) as client,
-        client.config("/app/", Model, on_change=on_change) as mine,
+        client.config("/app/", Model, on_change=on_change) as config,
     ):
-        changes = mine.changes()
+        changes = config.changes()
         assert (await anext(changes)).old is None
-        made = await mine.update({"level": 5, "name": "x"})
-        assert mine.current == Model(level=5, name="x")
-        assert (await anext(changes)).new == made.new
-        await asyncio.gather(*(mine.update(lambda now: {"level": now.level + 1}) for _ in range(5)))
-        assert mine.current.level == 10
+        update = await config.update({"level": 5, "name": "x"})
+        assert config.current == Model(level=5, name="x")
+        assert (await anext(changes)).new == update.new
+        await asyncio.gather(*(config.update(lambda now: {"level": now.level + 1}) for _ in range(5)))
+        assert config.current.level == 10
         with pytest.raises(coord.ConfigInvalid, match="level: Input should be less than 100"):
-            await mine.update({"level": 100})
-        await mine.rollback(made.revision)
-        assert await mine.diff(made.revision) == ()
-        assert len(await mine.history()) == 7
-        await asyncio.to_thread(until, lambda: reported and reported[-1].new == made.new, "the callback was told")
+            await config.update({"level": 100})
+        await config.rollback(update.revision)
+        assert await config.diff(update.revision) == ()
+        assert len(await config.history()) == 7
+        await asyncio.to_thread(until, lambda: reported and reported[-1].new == update.new, "the callback was told")
 
     assert reported[0].old == Model.model_validate({})
 
@@ -137,7 +137,7 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
         assert config.current == Settings(1, 2)
         assert view.pick().address == "a:1"
-        until(lambda: any(each.check == "config" for each in client.doctor()), "doctor reports it")
+        until(lambda: any(finding.check == "config" for finding in client.doctor()), "doctor reports it")
         assert "lost level, twin" in config.check({"level": None})[-1]
         config.update_stored(config.kept)
         assert config.error is None

@@ -13,11 +13,11 @@ from tests.support.waiting import PATIENCE, in_thread
 def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Client) -> None:
     values: list[int] = []
 
-    def work(who: coord.Client) -> None:
-        counter = who.counter("stock")
+    def work(worker: coord.Client) -> None:
+        counter = worker.counter("stock")
         values.extend(counter.add(timeout=PATIENCE) for _ in range(20))
 
-    joins = [in_thread(lambda who=who: work(who)) for who in (client, other, client, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
     for join in joins:
         join()
     assert sorted(values) == list(range(1, 81))
@@ -32,6 +32,6 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
 def test_receipts_are_deleted_when_the_client_closes(
     server: ServerProcess, prefix: bytes, client: coord.Client
 ) -> None:
-    with coord.connect(server.endpoint, namespace=prefix) as gone:
-        gone.counter("stock").add()
+    with coord.connect(server.endpoint, namespace=prefix) as closed_client:
+        closed_client.counter("stock").add()
     assert [item.key for item in client.range("", prefix=True).items] == [b"coord/counters/stock"]

@@ -10,22 +10,22 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_parties_enter_and_leave_together(client: coord.Client, other: coord.Client) -> None:
-    guard = threading.Lock()
+    log_lock = threading.Lock()
     log: list[str] = []
 
     def record(what: str) -> None:
-        with guard:
+        with log_lock:
             log.append(what)
 
-    def work(who: coord.Client) -> None:
+    def work(party: coord.Client) -> None:
         for turn in range(2):
             record(f"comes {turn}")
-            with who.double_barrier("round", 3, timeout=PATIENCE):
+            with party.double_barrier("round", 3, timeout=PATIENCE):
                 record(f"in {turn}")
                 record(f"leaves {turn}")
             record(f"out {turn}")
 
-    for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    for join in [in_thread(lambda party=party: work(party)) for party in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
     for turn in range(2):
         first_in = log.index(f"in {turn}")

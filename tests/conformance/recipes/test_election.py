@@ -16,15 +16,15 @@ from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
-class Watcher:
+class Observer:
     """Collects an observer's notifications in a background thread."""
 
     def __init__(self, client: coord.Client) -> None:
         self.reported: list[str | None] = []
-        self._thread = threading.Thread(target=self._look, args=(client.election("cron"),))
+        self._thread = threading.Thread(target=self._observe, args=(client.election("cron"),))
         self._thread.start()
 
-    def _look(self, election: Election) -> None:
+    def _observe(self, election: Election) -> None:
         try:
             for leader in election.observe():
                 self.reported.append(None if leader is None else leader.text)
@@ -37,20 +37,20 @@ class Watcher:
 
 
 @pytest.fixture
-def watcher(server: ServerProcess, prefix: bytes) -> Iterator[Watcher]:
+def observer(server: ServerProcess, prefix: bytes) -> Iterator[Observer]:
     with coord.connect(server.endpoint, namespace=prefix) as third:
-        made = Watcher(third)
-        until(lambda: made.reported == [None], "the observer looks")
-        yield made
-    made.end()
+        observer = Observer(third)
+        until(lambda: observer.reported == [None], "the observer looks")
+        yield observer
+    observer.end()
 
 
-def stands(election: Election, count: int) -> None:
+def wait_for_candidates(election: Election, count: int) -> None:
     until(lambda: len(election.candidates()) == count, f"{count} stand")
 
 
 def test_leaders_follow_each_other_and_are_observed(
-    client: coord.Client, other: coord.Client, watcher: Watcher
+    client: coord.Client, other: coord.Client, observer: Observer
 ) -> None:
     election = client.election("cron")
     rival = other.election("cron")
@@ -58,19 +58,19 @@ def test_leaders_follow_each_other_and_are_observed(
         assert leader.state is LeaseState.HELD
         leader.proclaim("a2")
         waiting = in_thread(lambda: rival.campaign("b", timeout=PATIENCE))
-        stands(election, 2)
+        wait_for_candidates(election, 2)
         found = rival.leader()
         assert found is not None
         assert found.text == "a2"
         assert found.term == leader.term
-    after = waiting()
-    assert after.term > leader.term
+    successor = waiting()
+    assert successor.term > leader.term
     assert rival.resign() is True
-    until(lambda: watcher.reported == [None, "a", "a2", "b", None], f"everybody is told of: {watcher.reported}")
+    until(lambda: observer.reported == [None, "a", "a2", "b", None], f"everybody is told of: {observer.reported}")
     assert client.election("cron").leader() is None
 
 
-def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: bytes) -> None:
+def test_closing_the_client_stops_a_leader_only_function(server: ServerProcess, prefix: bytes) -> None:
     reported = threading.Event()
     began = threading.Event()
 
@@ -90,7 +90,7 @@ def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: b
 
 def test_we_wait_for_etcdctl_and_see_it(
     client: coord.Client,
-    watcher: Watcher,
+    observer: Observer,
     prefix: bytes,
     etcdctl: Callable[..., list[str]],
     monkeypatch: pytest.MonkeyPatch,
@@ -101,19 +101,19 @@ def test_we_wait_for_etcdctl_and_see_it(
         try:
             assert command.stdout is not None
             assert command.stdout.readline().strip().startswith(name + "/")
-            until(lambda: watcher.reported == [None, "theirs"], "etcdctl leads")
+            until(lambda: observer.reported == [None, "theirs"], "etcdctl leads")
             waiting = in_thread(lambda: election.campaign("ours", timeout=PATIENCE))
-            stands(election, 2)
+            wait_for_candidates(election, 2)
             command.terminate()
             leader = waiting()
             assert leader.state is LeaseState.HELD
-            until(lambda: watcher.reported[1:] == ["theirs", "ours"], "we lead")
+            until(lambda: observer.reported[1:] == ["theirs", "ours"], "we lead")
             leader.resign()
         finally:
             command.kill()
 
 
-def test_what_ran_as_the_leader_until_the_client_was_closed_is_no_result(server: ServerProcess, prefix: bytes) -> None:
+def test_a_leader_only_function_interrupted_by_close_raises(server: ServerProcess, prefix: bytes) -> None:
     """Regression: the function returned early because `lost` was set, and the caller treated the result as complete."""
     with coord.connect(server.endpoint, namespace=prefix) as client:
 

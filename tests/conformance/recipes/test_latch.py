@@ -12,19 +12,19 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> None:
     waiting = in_thread(lambda: other.latch("ready", 12).wait(timeout=PATIENCE))
-    lefts: list[int] = []
+    remaining: list[int] = []
 
-    def work(who: coord.Client) -> None:
-        latch = who.latch("ready", 12)
-        lefts.extend(latch.count_down() for _ in range(3))
+    def work(worker: coord.Client) -> None:
+        latch = worker.latch("ready", 12)
+        remaining.extend(latch.count_down() for _ in range(3))
 
-    joins = [in_thread(lambda who=who: work(who)) for who in (client, other, client)]  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client)]  # type: ignore[misc]  # mypy cannot infer a default's type
     for join in joins:
         join()
-    assert sorted(lefts) == list(range(3, 12))
+    assert sorted(remaining) == list(range(3, 12))
     with pytest.raises(WaitTimeout):
         client.latch("ready", 12).wait(timeout=0.2)
     assert client.latch("ready", 12).count_down(3) == 0
     waiting()
-    left = [b"coord/latches/ready/count", b"coord/latches/ready/done"]
-    until(lambda: [item.key for item in stored(client)] == left, "no call is left")
+    expected_keys = [b"coord/latches/ready/count", b"coord/latches/ready/done"]
+    until(lambda: [item.key for item in stored(client)] == expected_keys, "no call is left")

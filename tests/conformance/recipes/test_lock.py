@@ -18,14 +18,14 @@ from tests.support.waiting import PATIENCE, in_thread, until
 def test_threads_and_clients_count_without_losing_any(client: coord.Client, other: coord.Client) -> None:
     """Read, increment, write: without mutual exclusion, updates would be lost."""
 
-    def count(who: coord.Client) -> None:
-        lock = Lock(who, "counter")
+    def count(worker: coord.Client) -> None:
+        lock = Lock(worker, "counter")
         for _ in range(5):
             with lock as held:
-                found = who.get("n")
+                found = worker.get("n")
                 held.put("n", str(int(found.text if found else "0") + 1))
 
-    joins = [in_thread(lambda who=who: count(who)) for who in (client, client, other, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(lambda worker=worker: count(worker)) for worker in (client, client, other, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
     for join in joins:
         join()
     found = client.get("n")
@@ -41,8 +41,8 @@ def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -
     with pytest.raises(LockLost) as caught:
         held.check()
     assert caught.value.cause == "expired"
-    after = other.lock("stock", timeout=5).acquire()
-    after.release()
+    successor = other.lock("stock", timeout=5).acquire()
+    successor.release()
 
 
 def test_etcdctl_waits_for_us(

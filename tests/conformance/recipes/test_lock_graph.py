@@ -10,21 +10,24 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Client) -> None:
-    both = threading.Barrier(2)
+    both_hold_one = threading.Barrier(2)
 
-    def cross(who: coord.Client, first: str, second: str) -> str:
+    def lock_both(worker: coord.Client, first: str, second: str) -> str:
         threading.current_thread().name = f"from {first}"
-        with who.lock(first):
-            both.wait(PATIENCE)
+        with worker.lock(first):
+            both_hold_one.wait(PATIENCE)
             try:
-                with who.lock(second, timeout=3):
+                with worker.lock(second, timeout=3):
                     return "through"
             except LockTimeout:
                 return "gave up"
 
-    joins = [in_thread(lambda: cross(client, "shop/a", "shop/b")), in_thread(lambda: cross(other, "shop/b", "shop/a"))]
-    (circle,) = until(lambda: client.lock_graph("shop/").cycles(), "the circle is seen")
-    assert [wait.waiter.owner.task for wait in circle] == ["from shop/a", "from shop/b"]
-    assert [wait.name for wait in circle] == ["shop/b", "shop/a"]
+    joins = [
+        in_thread(lambda: lock_both(client, "shop/a", "shop/b")),
+        in_thread(lambda: lock_both(other, "shop/b", "shop/a")),
+    ]
+    (cycle,) = until(lambda: client.lock_graph("shop/").cycles(), "the circle is seen")
+    assert [wait.waiter.owner.task for wait in cycle] == ["from shop/a", "from shop/b"]
+    assert [wait.name for wait in cycle] == ["shop/b", "shop/a"]
     assert "gave up" in [join() for join in joins]
     until(lambda: not client.lock_graph("shop/").locks, "all is given back, after a change of leader by the keeper")

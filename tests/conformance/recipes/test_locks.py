@@ -14,16 +14,16 @@ def test_transfers_in_all_directions_lose_no_money(client: coord.Client, other: 
     for account in accounts:
         client.put(f"money/{account}", "100")
 
-    def transfer(who: coord.Client, source: str, target: str) -> None:
+    def transfer(worker: coord.Client, source: str, target: str) -> None:
         for _ in range(2):
-            with who.locks(source, target, timeout=PATIENCE) as held:
-                amounts = [int(found.text) for name in (source, target) if (found := who.get(f"money/{name}"))]
+            with worker.locks(source, target, timeout=PATIENCE) as held:
+                amounts = [int(found.text) for name in (source, target) if (found := worker.get(f"money/{name}"))]
                 held.txn().put(f"money/{source}", str(amounts[0] - 1)).put(
                     f"money/{target}", str(amounts[1] + 1)
                 ).commit()
 
     pairs = zip(itertools.permutations(accounts, 2), itertools.cycle((client, other)))
-    for join in [in_thread(lambda pair=pair, who=who: transfer(who, *pair)) for pair, who in pairs]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    for join in [in_thread(lambda pair=pair, worker=worker: transfer(worker, *pair)) for pair, worker in pairs]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
     assert [found.text for name in accounts if (found := client.get(f"money/{name}"))] == ["100"] * 3
     assert all(not client.lock(name).contenders() for name in accounts)

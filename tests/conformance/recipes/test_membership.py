@@ -27,17 +27,17 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
     party = client.party("workers")
     events = other.monitor("workers").changes()
     waiting = in_thread(lambda: other.party("workers").wait(2, timeout=PATIENCE))
-    with party.join({"role": "x"}, ttl=TTL, id="a") as me, other.party("workers") as seen:
-        assert [(each.id, each.metadata) for each in seen.members] == [("a", {"role": "x"})]
+    with party.join({"role": "x"}, ttl=TTL, id="a") as membership, other.party("workers") as view:
+        assert [(member.id, member.metadata) for member in view.members] == [("a", {"role": "x"})]
         assert take(events, 1) == [(JOINED, "a")]
-        me.update({"role": "y"})
+        membership.update({"role": "y"})
         assert take(events, 1) == [(UPDATED, "a")]
         with client.party("workers").join(id="b"):
-            assert {each.id for each in waiting()} == {"a", "b"}
+            assert {member.id for member in waiting()} == {"a", "b"}
         assert take(events, 2) == [(JOINED, "b"), (LEFT, "b")]
         (item,) = other.range("coord/parties/", prefix=True).items
         other.lease.revoke(item.lease)
         assert take(events, 2) == [(VANISHED, "a"), (JOINED, "a")], "the member must rejoin"
-        until(lambda: [each.metadata for each in seen.members] == [{"role": "y"}], "with its newest metadata")
+        until(lambda: [member.metadata for member in view.members] == [{"role": "y"}], "with its newest metadata")
     assert take(events, 1) == [(LEFT, "a")]
     assert stored(client) == [], "nothing is left behind"

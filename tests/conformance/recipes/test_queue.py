@@ -40,12 +40,12 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     waiting = in_thread(lambda: mail.take(timeout=PATIENCE))
     wait_for_waiter(client, "line")
     client.lease.revoke(job.lease)
-    again = waiting()
-    assert again.id == job.id
-    assert again.attempts == 2
+    redelivered = waiting()
+    assert redelivered.id == job.id
+    assert redelivered.attempts == 2
     with pytest.raises(coord.JobLost):
         job.ack()
-    assert again.lost.wait(PATIENCE)
+    assert redelivered.lost.wait(PATIENCE)
     with other.queue("mail", backoff=0).take(timeout=PATIENCE) as last:
         assert last.attempts == 3
         info = mail.job(last.id)
@@ -54,7 +54,7 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     assert not client.range("coord/queues/mail/failures/", prefix=True).items
 
 
-def work_off(client: coord.Client) -> int:
+def process_jobs(client: coord.Client) -> int:
     """Process 100 jobs, some of which fail once, and return the size of the largest batch."""
     mail = client.queue("mail", backoff=0)
     fences = dict[tuple[int, int], int]()
@@ -77,23 +77,23 @@ def work_off(client: coord.Client) -> int:
 
 
 def test_a_worker_claims_its_jobs_together(client: coord.Client) -> None:
-    assert work_off(client) == 64
+    assert process_jobs(client) == 64
 
 
 def test_batches_shrink_to_the_limit_of_the_server(fresh_server: Callable[..., ServerProcess]) -> None:
     with coord.connect(fresh_server("--max-txn-ops=16").endpoint) as client:
-        assert work_off(client) == 8
+        assert process_jobs(client) == 8
 
 
 def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Client, server_kind: str) -> None:
     mail = client.queue("mail")
     running = threading.Event()
-    go_on = threading.Event()
+    may_finish = threading.Event()
     mail.put("x")
 
     def handle(job: coord.Job) -> None:
         running.set()
-        go_on.wait(2 * PATIENCE)
+        may_finish.wait(2 * PATIENCE)
 
     worker = mail.consume(handle).start()
     watches = client._backend._hub._inboxes
@@ -102,6 +102,6 @@ def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Cli
         assert (len(watches) > 1) == server_kind.startswith("etcd")  # one watcher is for cancellations
     stopping = in_thread(worker.stop)
     until(lambda: len(watches) == 1, "the watch is closed")
-    go_on.set()
+    may_finish.set()
     stopping()
     until(lambda: not watches, "cancellations are no longer watched")

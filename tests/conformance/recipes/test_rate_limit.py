@@ -13,12 +13,12 @@ from tests.support.waiting import PATIENCE, in_thread
 def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> None:
     began = time.monotonic()
 
-    def work(who: coord.Client) -> None:
-        calls = who.rate_limit("calls", 40, burst=4)
+    def work(caller: coord.Client) -> None:
+        calls = caller.rate_limit("calls", 40, burst=4)
         for _ in range(6):
             calls.acquire(timeout=PATIENCE)
 
-    for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    for join in [in_thread(lambda caller=caller: work(caller)) for caller in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
     # 18 calls, 4 of which are available immediately. This lower bound holds however fast the server is.
     assert time.monotonic() - began >= 14 / 40

@@ -39,13 +39,13 @@ class Listener:
         except coord.ClosedError:
             pass  # the test's client is closed
 
-    def hears(self, *wanted: tuple[ChangeKind, str]) -> None:
+    def assert_received(self, *wanted: tuple[ChangeKind, str]) -> None:
         until(lambda: len(self.reported) >= len(wanted), f"{wanted}, heard {self.reported}")
         assert self.reported == list(wanted)
 
 
 def addresses(found: tuple[Instance, ...]) -> list[str]:
-    return [each.address for each in found]
+    return [instance.address for instance in found]
 
 
 # --- registering and finding
@@ -54,19 +54,19 @@ def addresses(found: tuple[Instance, ...]) -> list[str]:
 def test_register_update_deregister(client: coord.Client, other: coord.Client) -> None:
     listener = Listener(other, "orders")
     assert other.instances("orders") == ()
-    with client.register("orders", "a:1", metadata={"v": "1"}, weight=2, zone="z", ttl=TTL) as made:
+    with client.register("orders", "a:1", metadata={"v": "1"}, weight=2, zone="z", ttl=TTL) as registration:
         (found,) = other.instances("orders")
         assert found.service == "orders"
-        assert found.id == made.instance.id
+        assert found.id == registration.instance.id
         assert found.address == "a:1"
         assert found.metadata == {"v": "1"}
         assert found.weight == 2
         assert found.zone == "z"
-        listener.hears((JOINED, "a:1"))
-        made.update(address="a:2", weight=0)
-        listener.hears((JOINED, "a:1"), (UPDATED, "a:2"))
+        listener.assert_received((JOINED, "a:1"))
+        registration.update(address="a:2", weight=0)
+        listener.assert_received((JOINED, "a:1"), (UPDATED, "a:2"))
     assert other.instances("orders") == ()
-    listener.hears((JOINED, "a:1"), (UPDATED, "a:2"), (LEFT, "a:2"))
+    listener.assert_received((JOINED, "a:1"), (UPDATED, "a:2"), (LEFT, "a:2"))
     assert stored(client) == [], "nothing is left behind"
 
 
@@ -87,13 +87,13 @@ def test_registrations_survive_the_loss_of_all_data(
         server.lose_data()
         server.start()
 
-        def back() -> bool:
+        def is_registered() -> bool:
             try:
                 return addresses(client.instances("orders")) == ["a:1"]
             except coord.errors.ClusterReset:
                 return False  # reported only once
 
-        until(back, "it is registered again")
+        until(is_registered, "it is registered again")
         until(lambda: addresses(view.instances) == ["a:1"], "the view shows the new truth")
 
 
@@ -106,10 +106,10 @@ async def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess
     ):
         with coord.connect(server.endpoint, namespace=prefix) as other:
             listener = Listener(other, "orders")
-            listener.hears((JOINED, "a:1"))
-            until = time.monotonic() + 3 * TTL
+            listener.assert_received((JOINED, "a:1"))
+            deadline = time.monotonic() + 3 * TTL
             # The loop is blocked for three times the TTL.
-            while time.monotonic() < until:
+            while time.monotonic() < deadline:
                 assert addresses(other.instances("orders")) == ["a:1"]
             reported.extend(listener.reported)
 
@@ -119,8 +119,8 @@ async def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess
 def test_closing_the_client_deregisters_its_instances(
     client: coord.Client, server: ServerProcess, prefix: bytes
 ) -> None:
-    with coord.connect(server.endpoint, namespace=prefix) as short:
-        kept = short.register("orders", "a:1").open()
+    with coord.connect(server.endpoint, namespace=prefix) as closed_client:
+        kept = closed_client.register("orders", "a:1").open()
         assert len(client.instances("orders")) == 1
     assert client.instances("orders") == ()
     with pytest.raises(coord.ClosedError):
@@ -128,8 +128,8 @@ def test_closing_the_client_deregisters_its_instances(
 
 
 def test_closing_the_client_ends_its_views(server: ServerProcess, prefix: bytes) -> None:
-    with coord.connect(server.endpoint, namespace=prefix) as short:
-        view = short.discover("orders")
+    with coord.connect(server.endpoint, namespace=prefix) as closed_client:
+        view = closed_client.discover("orders")
         view.__enter__()
         changes = view.changes()
     with pytest.raises(coord.ClosedError):

@@ -6,7 +6,7 @@ import coord
 from tests.support.waiting import in_thread
 
 
-def test_it_is_entered_again_and_others_wait(client: coord.Client, other: coord.Client) -> None:
+def test_its_holder_can_reenter_while_others_wait(client: coord.Client, other: coord.Client) -> None:
     mine = client.rlock("stock")
     with mine as outer:
         with mine as inner:

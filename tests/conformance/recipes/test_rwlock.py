@@ -10,7 +10,7 @@ def test_readers_share_and_writers_do_not(client: coord.Client, other: coord.Cli
     theirs = other.rwlock("stock")
     with mine.read(), theirs.read():
         assert mine.write().acquire(blocking=False) is False
-        assert [each.holds for each in theirs.contenders()] == [True, True]
+        assert [contender.holds for contender in theirs.contenders()] == [True, True]
     with theirs.write() as held:
         assert mine.read().acquire(blocking=False) is False
         held.put("k", "v")

@@ -11,28 +11,28 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client) -> None:
     inside: list[str] = []
-    most: list[int] = []
-    guard = threading.Lock()
+    holder_counts: list[int] = []
+    count_lock = threading.Lock()
     together = threading.Barrier(2)
 
-    def work(who: coord.Client) -> None:
-        pool = who.semaphore("pool", 2, timeout=PATIENCE)
+    def work(worker: coord.Client) -> None:
+        pool = worker.semaphore("pool", 2, timeout=PATIENCE)
         for _ in range(3):
             with pool:
-                with guard:
+                with count_lock:
                     inside.append("x")
-                    most.append(len(inside))
-                    entered = len(most)
+                    holder_counts.append(len(inside))
+                    entered = len(holder_counts)
                 if entered <= 2:
                     together.wait(PATIENCE)  # the first two overlap, however late the second arrives
-                who.get("something")
-                with guard:
+                worker.get("something")
+                with count_lock:
                     inside.pop()
 
-    for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    for join in [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
-    assert len(most) == 15
-    assert max(most) == 2
+    assert len(holder_counts) == 15
+    assert max(holder_counts) == 2
     assert client.semaphore("pool", 2).contenders() == []
 
 
@@ -42,6 +42,6 @@ def test_one_release_admits_several_waiters(client: coord.Client, other: coord.C
         waiting = [in_thread(other.semaphore("pool", limit, timeout=PATIENCE).acquire) for _ in range(3)]
         until(lambda: len(client.semaphore("pool", 1).contenders()) == 4, "all are waiting")
         held.release()
-        for permit in [each() for each in waiting]:
+        for permit in [join() for join in waiting]:
             permit.release()
     assert not stored(client)

@@ -17,11 +17,11 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
             item = txn.get(key)
             txn.put(key, str(int(item.text) + 1) if item is not None else "1")
 
-    def work(who: coord.Client) -> None:
+    def work(worker: coord.Client) -> None:
         for _ in range(10):
-            who.stm(add, max_attempts=1000, timeout=PATIENCE)
+            worker.stm(add, max_attempts=1000, timeout=PATIENCE)
 
-    for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    for join in [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
     assert [item.value for key in ("a", "b") if (item := client.get(key))] == [b"30", b"30"]
 

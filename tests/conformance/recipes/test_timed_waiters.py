@@ -16,11 +16,11 @@ from tests.support.keys import stored
 Recipe = Callable[[coord.Client], Any]
 
 CONFLICTS: dict[str, tuple[Recipe, ...]] = {
-    "lock": (lambda c: c.lock("a", timeout=60),) * 2,
-    "writer": (lambda c: c.rwlock("a").read(), lambda c: c.rwlock("a", timeout=60).write()),
-    "reader": (lambda c: c.rwlock("a").write(), lambda c: c.rwlock("a", timeout=60).read()),
-    "semaphore": (lambda c: c.semaphore("a", 3, weight=2, timeout=60),) * 2,
-    "election": (lambda c: c.election("a").lead(timeout=60),) * 2,
+    "lock": (lambda client: client.lock("a", timeout=60),) * 2,
+    "writer": (lambda client: client.rwlock("a").read(), lambda client: client.rwlock("a", timeout=60).write()),
+    "reader": (lambda client: client.rwlock("a").write(), lambda client: client.rwlock("a", timeout=60).read()),
+    "semaphore": (lambda client: client.semaphore("a", 3, weight=2, timeout=60),) * 2,
+    "election": (lambda client: client.election("a").lead(timeout=60),) * 2,
 }
 each_conflict = pytest.mark.parametrize(("holder", "waiter"), CONFLICTS.values(), ids=CONFLICTS.keys())
 
