@@ -34,6 +34,7 @@ def test_a_ratio_above_one_favors_the_subject(higher_is_better: bool, expected: 
 def test_a_failing_subject_is_dropped_and_the_others_continue() -> None:
     run = Run()
     figure = Figure("speed", "m/s")
+
     run.compare("race", {"broken": lambda: {figure: 1 / 0}, "working": lambda: {figure: 3}}, rounds=5)
     assert run.samples == {figure: {"working": [3] * 5}}
     assert run.failures == ["race: broken"] * MAX_FAILURES
@@ -82,12 +83,14 @@ def test_the_floor_server_serves_a_lock_and_needs_a_majority() -> None:
     with running_cluster(floor.__name__) as (member, *others), coord.connect(member.endpoint) as client:
         with client.lock("x"):
             assert client.get("k")
+
         for other in others:
             other.pause()
         with pytest.raises(coord.errors.CoordError):
             client.put("k", "v", timeout=0.3)
         with pytest.raises(coord.errors.CoordError):
             client.get("k", timeout=0.3)
+
         for other in others:
             other.resume()
 

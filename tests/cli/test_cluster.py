@@ -36,15 +36,18 @@ def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def settings(member: str) -> dict[str, Any]:
+    """Return the contents of a member's server.yaml."""
     return dict(yaml.safe_load(Path("prod", member, "server.yaml").read_text()))
 
 
 def files(pattern: str = "*.*") -> dict[Path, bytes]:
+    """Return the contents of all matching files in the current folder, by path."""
     return {path: path.read_bytes() for path in Path().rglob(pattern) if path.is_file()}
 
 
 def test_init_accepts_names_and_addresses(capsys):
     code, out, _ = run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
+
     assert code == 0
     assert out.count("coord server --config-file /etc/coord/server.yaml") == 3
     assert [settings(name)["listen-peer-urls"] for name in "abc"] == [
@@ -52,6 +55,7 @@ def test_init_accepts_names_and_addresses(capsys):
         "https://192.0.2.2:3380",
         "https://[2001:db8::3]:2380",
     ]
+
     assert {settings(name)["data-dir"] for name in "abc"} == {"/var/lib/coord/data"}
     if sys.platform != "win32":
         assert {stat.S_IMODE(path.stat().st_mode) for path in Path().rglob("*")} == {0o600, 0o700}
@@ -72,10 +76,12 @@ def test_init_warns_of_two_members_and_refuses_one(capsys):
 def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
     ignore = Path("prod/.gitignore")
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
+
     for path in Path("prod").glob("[a-z]*"):
         shutil.rmtree(path)
     assert run_cli(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
     assert "*" in ignore.read_text().splitlines()
+
     ignore.unlink()
     assert run_cli(capsys, "cluster", "add-member", "prod", "d=d")[0] == 0
     assert ignore.exists() is False
@@ -95,6 +101,7 @@ def edit(names: str, changes: dict[str, Any]) -> None:
 @pytest.mark.parametrize(("host", "directory", "wal"), [("d", "/conf", "/secret"), ("h:2409", "/conf/d", None)])
 def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal):
     run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399")
+
     shared = {
         "backup-dir": "/secret",
         "enable-grpc-gateway": True,
@@ -109,11 +116,14 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
         "log-outputs": "/secret/{}",
         "listen-client-http-urls": "https://secret:1",
     }
+
+    # `backup-keep` and the contents of members.crl differ between the members, so they cannot be inherited.
     edit("abc", shared | not_inherited | {"wal-dir": "/secret"})
     edit("ab", {"backup-keep": 3})
     for name in "abc":
         for file, content in {"lists/users.crl": "same", "jwt.key": "same", "members.crl": name, "notes": ""}.items():
             certificates.write_private(Path("prod", name, file), content.encode())
+
     code, out, err = run_cli(capsys, "cluster", "add-member", "prod", f"d={host}", "--config-dir=/conf")
     added = settings("d")
     assert code == 0
@@ -126,8 +136,11 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
         f"{directory}/members.crl",
         f"jwt,priv-key={directory}/jwt.key,sign-method=HS256",
     ]
+
     assert Path("prod/d/lists/users.crl").read_text() == Path("prod/d/jwt.key").read_text() == "same"
     assert not any(Path("prod/d", file).exists() for file in ("members.crl", "notes"))
+
+    # The output names the settings, but never their values.
     assert all(key in out for key in shared)
     assert all(key in err and key not in added for key in (*not_inherited, "backup-keep"))
     assert err.rstrip().endswith(": peer-crl-file")
@@ -138,6 +151,7 @@ def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
     run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b")
     shutil.rmtree("prod/b")
     edit("a", {"auth-token": "jwt,priv-key=/etc/coord/tls.key", "data-dir": "/own"})
+
     run_cli(capsys, "cluster", "add-member", "prod", "d=d")
     assert settings("d")["name"] == "d"
     assert settings("d")["data-dir"] == "/var/lib/coord/data"
@@ -150,6 +164,7 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
     section = "client-transport-security"
     edit("abc", {f"{section}.client-cert-auth": False, f"{section}.trusted-ca-file": None})
     edit("abc", {"require-auth": require_auth})
+
     assert "coord member add https://d:2380" in run_cli(capsys, "cluster", "add-member", "prod", "d=d")[1]
     for name in "abcd":
         config = flags.build(from_file(f"prod/{name}/server.yaml"))
@@ -170,6 +185,7 @@ def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
     run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     path = shutil.copytree(Path("prod", name), Path("prod", copy), copy_function=shutil.copy)  # Wine lacks copy2
     before = files()
+
     for arguments in (
         "add-member prod d=d",
         f"remove-member prod {copy} --yes",
@@ -185,10 +201,13 @@ def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
 def test_members_on_one_host_share_no_directory_or_port(capsys):
     run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=other", "--config-dir=/conf", "--data-dir=/srv")
     run_cli(capsys, "cluster", "add-member", "prod", "d=other:2389", "--config-dir=/conf", "--data-dir=/srv")
-    assert [
-        (each["peer-transport-security"]["key-file"], each["data-dir"], each["listen-metrics-urls"])
-        for each in map(settings, "abcd")
-    ] == [
+
+    servers = [settings(name) for name in "abcd"]
+    found = [
+        (server["peer-transport-security"]["key-file"], server["data-dir"], server["listen-metrics-urls"])
+        for server in servers
+    ]
+    assert found == [
         ("/conf/a/tls.key", "/srv/data-a", "http://0.0.0.0:2381"),
         ("/conf/b/tls.key", "/srv/data-b", "http://0.0.0.0:2391"),
         ("/conf/tls.key", "/srv/data", "http://0.0.0.0:2381"),
@@ -249,13 +268,16 @@ def test_a_refused_command_changes_nothing(capsys, words, message):
 
 
 def assert_all_files_list(names: str) -> None:
+    """Assert that the folder has exactly these members, and that every file lists all of them."""
     servers = [settings(name) for name in names]
     assert sorted(path.name for path in Path("prod").glob("?")) == list(names)
+
     listed = ",".join(f"{server['name']}={server['initial-advertise-peer-urls']}" for server in servers)
     for server in servers:
         assert server["initial-cluster"] == listed
         assert server["require-auth"] is True
         assert not server.keys() & {"join", "initial-cluster-state"}
+
     endpoints = json.loads(Path("prod/root/client.json").read_text())["endpoints"]
     assert endpoints == [server["advertise-client-urls"] for server in servers]
 
@@ -278,6 +300,8 @@ def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monke
 
     monkeypatch.setattr(certificates, "write_private", write_or_interrupt)
     monkeypatch.setattr(cluster_folder, "write_private", write_or_interrupt)
+
+    # Interrupt the first write, then the second, and so on, until the command finishes.
     for allowed in range(30):  # noqa: B007 - the function above reads it
         keys = {path: key for path, key in files("*.key").items() if path.parent.name in (*names, "ca", "root")}
         code, _, err = run_cli(capsys, "cluster", *command.split())
@@ -295,6 +319,7 @@ def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys,
     old = settings("b") | {"join": "https://127.0.0.1:2", "initial-cluster-state": "existing", "backup-dir": "/backups"}
     del old["require-auth"]
     Path("prod/b/server.yaml").write_text(yaml.safe_dump(old))
+
     code, out, _ = run_cli(capsys, "cluster", *command.split())
     assert_all_files_list(names)
     assert code == 0
@@ -315,6 +340,7 @@ def test_renewal_refuses_a_ca_that_the_members_do_not_have(capsys, monkeypatch, 
     monkeypatch.setattr(certificates, "_CA_LIFETIME", timedelta(days=9000))
     certificates.create_ca(Path("prod/ca", ca))  # with the same key
     before = files()
+
     code, _, err = run_cli(capsys, "cluster", "renew", "prod")
     assert code == 2
     assert "Replace all keys" in err
@@ -330,6 +356,7 @@ def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch)
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     iterdir = Path.iterdir
     monkeypatch.setattr(Path, "iterdir", deny)  # a mode would not stop root
+
     code, out, err = run_cli(capsys, "cluster", "renew", "prod")
     assert code == 1
     assert out == ""
@@ -341,6 +368,7 @@ def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys
     for section, ca in {"peer-transport-security": "members.crt", "client-transport-security": "users.crt"}.items():
         trusted = settings("a")[section]["trusted-ca-file"].replace("/conf", "prod")
         assert Path(trusted).read_bytes() == Path("prod/ca", ca).read_bytes()
+
     certificate = x509.load_pem_x509_certificate(Path("prod/a/tls.crt").read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert {str(name.value) for name in names} == {"h", "127.0.0.1", "::1"}  # h may resolve to 127.0.1.1
@@ -351,6 +379,7 @@ def test_renewal_signs_no_certificate_of_another_ca(capsys):
         run_cli(capsys, "cluster", "init", name, *MEMBERS)
     Path("other/root").rename("prod/intruder")
     before = Path("prod/intruder/tls.crt").read_bytes()
+
     code, _, err = run_cli(capsys, "cluster", "renew", "prod")
     assert code == 2
     assert "was not issued by" in err
@@ -368,14 +397,15 @@ def test_a_folder_must_list_https_endpoints(capsys, endpoints):
 def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monkeypatch):
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     before = files()
+
     monkeypatch.setattr(certificates, "_LIFETIME", certificates._CA_LIFETIME * 2)
     assert run_cli(capsys, "cluster", "renew", "prod")[0] == 0
     changed = sorted(path for path, content in files().items() if content != before[path])
     assert changed == [Path("prod", name, "tls.crt") for name in ("a", "b", "c", "root")]
-    old, new, ca = map(
-        x509.load_pem_x509_certificate,
-        (before[changed[0]], changed[0].read_bytes(), before[Path("prod/ca/members.crt")]),
-    )
+
+    old = x509.load_pem_x509_certificate(before[changed[0]])
+    new = x509.load_pem_x509_certificate(changed[0].read_bytes())
+    ca = x509.load_pem_x509_certificate(before[Path("prod/ca/members.crt")])
     assert new.subject == old.subject
     assert new.public_key() == old.public_key()
     assert [*new.extensions] == [*old.extensions]

@@ -40,6 +40,7 @@ def looks_like_json(value):
 @example(document={"a": "null", "b": {"c": "1.10", "d": "[1]"}, "e": None}, suffix="toml")
 def test_a_document_keeps_its_values(coord_client: coord.Client, tmp_path, document, suffix):
     def command(*words):
+        """Run `coord config`, check that it succeeds, and return its output."""
         with redirect_stdout(io.TextIOWrapper(output := io.BytesIO(), "utf-8")) as stream:
             with pytest.raises(SystemExit) as end:
                 main(["config", *map(str, words)])
@@ -51,12 +52,15 @@ def test_a_document_keeps_its_values(coord_client: coord.Client, tmp_path, docum
     original = tmp_path / "original.json"
     export = tmp_path / f"export.{suffix}"
     original.write_text(json.dumps(document))
+
     command("apply", "/from/", original)
     with coord.config("/from/", file=original, report=False) as config:
         assert same(config.current, document)
+
     export.write_bytes(command("export", "/from/", "--format", suffix))
     command("apply", "/to/", export)
     assert coord.config("/to/").stored().texts == coord.config("/from/").stored().texts
+
     if suffix != "toml":
         exported = load_file(export)
         assert all(same(exported[name], value) for name, value in document.items() if not looks_like_json(value))

@@ -40,6 +40,7 @@ def client(endpoint: str, prefix: bytes) -> Iterator[coord.Client]:
 
 @pytest.fixture
 def cli(capsys, endpoint: str, prefix: bytes):
+    """Runs the command on the shared server, and returns its exit code, stdout and stderr."""
     return partial(run_cli, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
 
 
@@ -61,13 +62,14 @@ def test_locks_shows_labels(cli, client):
 
 def test_drain(cli, client):
     with client.register("orders", "a:1"):
-        assert cli("drain", "add", "orders", "a:1", "--reason", "update", "--duration", "1h")[:2] == (
-            0,
-            "drained a:1\n",
-        )
+        code, out, _ = cli("drain", "add", "orders", "a:1", "--reason", "update", "--duration", "1h")
+        assert code == 0
+        assert out == "drained a:1\n"
+
         assert "up,drained" in cli("services")[1]
         assert "update" in cli("drain", "list")[1]
         assert cli("list")[1].split()[2:] == ["service", "orders"]
+
         assert [cli("drain", "remove", "orders", "a:1")[0] for _ in range(2)] == [0, 1]
 
 
@@ -80,37 +82,50 @@ def test_drain_says_that_it_does_not_apply_to_other_layouts(cli, client):
 def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
     client.queue("--key x").pause()
     (advice,) = (finding.advice for finding in client.doctor(timeout=PATIENCE) if finding.kind == "queue")
-    assert cli(*shlex.split(advice.split("`")[1])[1:])[0] == 0
+
+    _coord, *arguments = shlex.split(advice.split("`")[1])  # the advice has a command in backticks
+    assert cli(*arguments)[0] == 0
     assert not client.queue("--key x").is_paused()
 
 
 def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     mail = client.queue("mail", max_attempts=1)
     mail.put("[/bold]\x1b[2J")
+
     with pytest.raises(ValueError, match="boom"), mail.take() as job:  # noqa: PT012  # the block fails the job
         process = rf"\S+ \(pid {os.getpid()}\)"
         assert re.search(rf"{job.id} +1 +\d+ s +{process}", cli("queue", "active", "mail")[1])
         assert re.search(rf"consumer: {process}\nrunning for: \d+ s", cli("queue", "show", "mail", job.id)[1])
         raise ValueError("boom")
+
     code, out, _ = cli("doctor")
     assert code == 3
     assert "warning: queue mail: 1 dead job" in out
     assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail")[1]
     assert "Traceback (most recent call last)" in cli("queue", "dead", "mail", "-w", "json")[1]
+
     shown = cli("queue", "show", "mail", job.id)[1]
     assert all(
         text in shown for text in (r"payload: [/bold]\x1b[2J", f"(pid {os.getpid()})", 'raise ValueError("boom")')
     )
+
     assert cli("queue", "show", "mail", "other")[0] == 1
     assert cli("queue", "retry", "mail", "other")[0] == cli("queue", "pause", "misspelled")[0] == 1
+
     assert cli("queue", "retry", "mail", "--all")[:2] == (0, "retried 1\n")
+
+    # A purge must be confirmed on a terminal, or with --yes.
     cli("queue", "pause", "mail")
     monkeypatch.setattr("sys.stdin", io.StringIO("y\nn\n"))
     code, _, err = cli("queue", "purge", "mail")
-    assert (code, "--yes" in err, input()) == (2, True, "y"), "piped input must not confirm a purge"
+    assert code == 2
+    assert "--yes" in err
+    assert input() == "y", "piped input must not confirm a purge"
+
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    assert cli("queue", "purge", "mail")[0] == 1
+    assert cli("queue", "purge", "mail")[0] == 1  # the answer is "n"
     assert cli("queue", "list")[1].split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
+
     assert cli("queue", "purge", "mail", "--yes")[:2] == (0, "deleted 1\n")
 
 
@@ -126,16 +141,19 @@ def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch
     monkeypatch.setattr(BlockingBackend, "_send", counted_send)
     monkeypatch.setattr("coord.recipes._base.retry.ATTEMPT_SECONDS", 1000)  # requests get the deadline of their call
     monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 200)
+
     code, out, err = cli("queue", "dead", "mail")
     assert code == 0
     assert out.count("mailbox full") == 500
     assert err == ""
+
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     monkeypatch.setenv("TERM", "xterm")
     code, out, err = cli("queue", "retry", "mail", "--all")
     assert code == 0
     assert out == "retried 500\n"
     assert "Retrying" in err
+
     assert len(deadlines) < 60
     assert max(map(deadlines.count, deadlines)) < 8, "one timeout covers only a few requests"
     assert client.queue("mail").depth().ready == 500
@@ -149,6 +167,7 @@ def test_only_the_first_dead_job_with_a_unique_key_is_retried(cli, client):
         ids.append(mail.put("item", unique_key=key))
         with pytest.raises(ValueError, match="boom"), mail.take():
             raise ValueError("boom")
+
     code, out, err = cli("queue", "retry", "mail", "--all")
     assert code == 1
     assert out == "retried 3\n"
@@ -159,8 +178,10 @@ def test_only_the_first_dead_job_with_a_unique_key_is_retried(cli, client):
 def test_jobs(cli, client):
     client.every("0 3 1 1 *", name="report").start(lambda: None)
     until(lambda: client.periodic_job("report").status().schedule, "the job has a leader")
+
     assert [cli("jobs", verb, "report")[0] for verb in ("pause", "run")] == [0, 0]
     until(lambda: "done" in cli("jobs", "history", "report")[1], "it has run")
+
     (job,) = json.loads(cli("jobs", "list", "-w", "json")[1])["jobs"]
     assert job["paused"] is True
     assert job["outcome"] == "done"
@@ -186,6 +207,7 @@ def test_deleting_a_user_names_the_role_that_remains(capsys):
         client.auth.add_user("shop")
         client.auth.add_role("shop")
         client.auth.grant_role("shop", "shop")
+
         code, _, err = run_cli(capsys, "--endpoints", server.url, "user", "delete", "shop")
     assert code == 0
     assert "coord role delete shop" in err
@@ -217,8 +239,10 @@ def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix)
         "é\x7f\x85\n",
     ]
     texts = {f"db/on.{index}": text for index, text in enumerate(values)} | {"a": "{}", "a/b": "2", "z": "last\n\n"}
+
     client.config("/from/").update_stored(texts)
     file = tmp_path / f"app.{suffix}"
+
     file.write_text(cli("config", "export", "/from/", "--format", suffix)[1], encoding="utf-8")
     assert cli("config", "apply", "/to/", str(file))[0] == 0
     assert client.config("/to/").stored().texts == texts
@@ -232,6 +256,7 @@ def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, clien
     file = tmp_path / f"app.{suffix}"
     written = config.update({"value": value, "other": other})
     file.write_text(cli("config", "export", "/app/", "--format", suffix)[1], encoding="utf-8")
+
     for undo in (("rollback", "/app/", str(written.revision)), ("apply", "/app/", str(file), "--prune")):
         assert cli("config", "set", "/app/", "value/a=edited")[0] == 0
         assert config.update({}).new == {"value": {**value, "a": "edited"}, "other": other}
@@ -242,8 +267,10 @@ def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, clien
 def test_the_entries_of_a_map_can_be_applied_read_and_removed(cli, client, tmp_path):
     file = tmp_path / "app.yaml"
     file.write_text("limits: {/api/orders: 5, ann: 1}")
+
     assert cli("config", "apply", "/app/", str(file))[0] == 0
     assert cli("config", "get", "/app/", "limits/ann")[:2] == (0, "1\n")
+
     assert cli("config", "set", "/app/", "--unset", "limits/ann")[0] == 0
     assert cli("config", "get", "/app/", "limits/ann")[0] == 1
     assert client.config("/app/").stored().texts == {"limits": '{"/api/orders":5}'}
@@ -255,21 +282,30 @@ def test_apply_deletes_only_with_prune(cli, client, tmp_path):
     config.update_stored({"old": "1"})
     file.write_text("db: {port: 5432}")
     apply = partial(cli, "config", "apply", "/app/", str(file))
+
     assert apply("--prune", "--dry-run")[1] == "+db/port=5432\n-old=1\n"
     assert set(config.stored().texts) == {"old"}
+
     apply()
     assert set(config.stored().texts) == {"old", "db/port"}
+
     apply("--prune")
+
     file.write_text("")
     assert apply("--prune")[0] == 2
     assert set(config.stored().texts) == {"db/port"}
 
 
 def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):
+    def wait_for_state(state: str) -> None:
+        until(lambda: [instance.state for instance in client.instances("orders")] == [state], state)
+
     def command(*_, **__) -> int:
-        for state, change in (("up", flag.touch), ("unhealthy", flag.unlink)):
-            change()
-            until(lambda state=state: [each.state for each in client.instances("orders")] == [state], state)  # type: ignore[misc]  # a default argument
+        """Stands in for the served command, and changes the result of the check."""
+        flag.touch()
+        wait_for_state("up")
+        flag.unlink()
+        wait_for_state("unhealthy")
         return 7
 
     flag = tmp_path / "healthy"
@@ -295,17 +331,23 @@ def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypa
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(cert, key)
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+
         with pytest.raises(ssl.SSLCertVerificationError):
             check("p%40ss")
+
         monkeypatch.setenv("SSL_CERT_FILE", cert)
         check("p%40ss")
+
+        # No error may show the password.
         for password, kind in (("hunter2", CheckFailed), ("hunter2/", click.BadParameter)):
             with pytest.raises(kind) as caught:
                 check(password)
             assert "hunter2" not in str(caught.value)
+
         server.shutdown()
 
 
@@ -323,6 +365,7 @@ def test_health_checks(tmp_path):
         with pytest.raises(CheckFailed, match="404"):
             check(http=f"http://{address}/missing")
         server.shutdown()
+
     with pytest.raises(ConnectionRefusedError):
         check(tcp=address)
     with pytest.raises(TimeoutExpired):

@@ -40,7 +40,9 @@ def test_error_messages_contain_their_causes() -> None:
     timeout = LockTimeout("not won")
     timeout.__cause__ = late
     assert error_message(timeout) == "not won: connection refused"
+
     again = CallTimeout("too late: connection refused")
     again.__cause__ = lost
     assert error_message(again) == "too late: connection refused"
+
     assert error_message(lost) == "connection refused"

@@ -53,12 +53,14 @@ class Connection:
         if not self._server.greets:
             self._server.gone.acquire()
             return None
+
         max_streams = {h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: self._server.max_streams}
         self._h2.local_settings = h2.settings.Settings(client=False, initial_values=max_streams)
         self._h2.initiate_connection()
         if self._server.goes:
             self._socket.sendall(self._h2.data_to_send() + frame(frames.GOAWAY, 0, 0, bytes(8)))
             return None
+
         while True:
             try:
                 self._socket.sendall(self._h2.data_to_send())
@@ -67,12 +69,14 @@ class Connection:
                 return None
             if not data:
                 return None
+
             if self._server.deaf:
                 continue
             try:
                 events = self._h2.receive_data(data)
             except h2.exceptions.ProtocolError:
                 return self.nonsense()
+
             self.given_up += [event.stream_id for event in events if isinstance(event, h2.events.StreamReset)]
             for event in events:
                 if isinstance(event, h2.events.DataReceived) and event.stream_id not in self.given_up:
@@ -83,6 +87,7 @@ class Connection:
                 elif isinstance(event, h2.events.StreamEnded) and event.stream_id not in self.given_up:
                     self.requests += 1
                     self._server.answer(self, event.stream_id)
+
             if any(isinstance(event, h2.events.StreamEnded | h2.events.StreamReset) for event in events):
                 self._server.asked.post()
 
@@ -160,12 +165,14 @@ class Answering:
         self.goes = self.deaf = self.converses = False
         self.max_streams = 100
         self.asked = Mailbox()
+
         self.connections: list[Connection] = []
         self.gone = threading.Semaphore(0)
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._tls = tls
         self._closing = False
+
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.endpoint = Endpoint(self.address, secure=tls is not None)
@@ -174,21 +181,25 @@ class Answering:
     def close(self) -> None:
         if self._closing:
             return
+
         self._closing = True
         socket.create_connection(self._listener.getsockname()).close()  # shutdown() ends accept() only on Linux
         self._threads[0].join()
+
         for _ in self.connections:
             self.gone.release()
         for sock in self._sockets:
             _shut(sock)
         for thread in self._threads:
             thread.join()
+
         for sock in (*self._sockets, self._listener):
             sock.close()
 
     def _listen(self) -> None:
         while True:
             client, _ = self._listener.accept()
+
             if self._closing:
                 client.close()
                 return
@@ -198,6 +209,7 @@ class Answering:
                 except OSError:
                     client.close()
                     continue
+
             self._sockets.append(client)
             self.connections.append(Connection(self, client))
             self._start(self.connections[-1].serve)

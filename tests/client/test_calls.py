@@ -54,6 +54,7 @@ def test_maintenance_that_must_not_be_repeated(monkeypatch: pytest.MonkeyPatch) 
         client.maintenance.defragment("a:1")
         client.maintenance.move_leader(1)
         client.maintenance.hash_kv()
+
     assert [call.write for call in sent] == [True] * 5 + [False]
 
 
@@ -97,7 +98,10 @@ def test_renewing_an_expired_lease_raises_lease_not_found() -> None:
     ("call", "refusal"), [(calls.revoke(7), LeaseNotFound), (calls.compact(5, physical=False), Compacted)]
 )
 def test_some_refusals_prove_an_earlier_attempt(call: calls.Call[None], refusal: type[RequestRefused]) -> None:
+    # An earlier attempt without a response may have been applied, which explains the refusal.
     call.raise_unless_done(refusal("gone", attempts=2, unanswered=1))
+
+    # Otherwise the refusal is an error.
     for final in (
         refusal("gone", attempts=1, unanswered=0),
         refusal("gone", attempts=2, unanswered=0),  # the first attempt was never sent
@@ -106,6 +110,7 @@ def test_some_refusals_prove_an_earlier_attempt(call: calls.Call[None], refusal:
         with pytest.raises(RequestRefused) as caught:
             call.raise_unless_done(final)
         assert caught.value is final
+
     with pytest.raises(refusal):
         calls.put(ops.put("k")).raise_unless_done(refusal("gone", unanswered=1))
 
@@ -114,8 +119,10 @@ def test_the_outcome_is_unknown_if_no_attempt_was_answered() -> None:
     with pytest.raises(OutcomeUnknown) as caught:
         calls.revoke(7).raise_unless_done(CallTimeout("too late", unanswered=2, attempts=2))
     assert caught.value.facts["attempts"] == 2
+
     with pytest.raises(CallTimeout):
         calls.revoke(7).raise_unless_done(CallTimeout("too late", unanswered=0))
+
     with pytest.raises(Unavailable):
         calls.fetch(ops.get("k")).raise_unless_done(Unavailable("gone", unanswered=1))
 

@@ -35,6 +35,7 @@ def test_arguments_win_over_the_url() -> None:
 
 def test_the_variables_for_credentials_go_with_endpoints_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     def settings(*url: str, **arguments: Any) -> tuple[Any, ...]:
+        """Return whether a new client uses TLS, and its user, password and TLS settings."""
         with Client(*url, **arguments) as client:
             found = client._core.settings
         return found.endpoints[0].secure, found.user, found.password, found.tls
@@ -45,20 +46,25 @@ def test_the_variables_for_credentials_go_with_endpoints_from_the_environment(mo
     assert settings() == (True, "me", "p:w", Tls(insecure_skip_verify=True))
     assert settings(user="you", password="x")[1:3] == ("you", "x")
     assert settings("b:1") == (False, None, None, None)
+
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://a:1")
     monkeypatch.setenv("ETCDCTL_PASSWORD", "other")
     assert settings() == settings(user="me:p:w") == (False, "me:p:w", "other", None)
     assert settings(user="you")[2] is None
+
     monkeypatch.setenv("COORD_ENDPOINTS", "b:1")
     assert settings() == (False, None, None, None)
+
     monkeypatch.delenv("COORD_ENDPOINTS")
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "a:1")
     monkeypatch.setenv("COORD_CACERT", "ca.crt")  # one of coord's variables turns off all of etcdctl's
     assert settings() == (True, None, None, Tls("ca.crt"))
+
     for name, value in {"USER": "you", "PASSWORD": "x", "CERT": "c", "KEY": "k"}.items():
         monkeypatch.setenv(f"COORD_{name}", value)
     assert settings() == (True, "you", "x", Tls("ca.crt", "c", "k"))
     assert settings("a:1") == (False, None, None, None)
+
     coord.configure("b:1")
     assert settings() == (False, None, None, None), "a child process would send the password to another cluster"
 
@@ -74,10 +80,12 @@ def test_invalid_arguments_are_refused() -> None:
         connection_settings("http://a", None, None, Tls())
     with pytest.raises(UsageError, match="user"):
         connection_settings("http://a", None, "x", None)
+
     wrong: dict[str, Any]
     for wrong in ({"user": 5}, {"user": "me", "password": b"x"}, {"tls": {"ca": "x"}}, {"tls": True}):
         with pytest.raises(UsageError, match="must be a"):
             Client("https://a", **wrong)
+
     with pytest.raises(UsageError):
         Client("a", timeout=-1)
     with pytest.raises(UsageError):
@@ -96,6 +104,7 @@ def test_properties_and_repr_before_and_after_close() -> None:
     assert client.timeout is None
     assert client.endpoints == ("a:1", "b:2")
     assert not client.closed
+
     client.close()
     client.close()
     assert client.closed
@@ -122,6 +131,7 @@ def test_finding_the_leader_takes_one_timeout(monkeypatch: pytest.MonkeyPatch) -
     timeouts: list[Any] = []
 
     def slow(call: Any, timeout: Any, *_where: Any, **_named: Any) -> Any:
+        """Each call takes four seconds."""
         nonlocal instant
         timeouts.append(timeout)
         instant += 4
@@ -145,8 +155,10 @@ def test_leader_raises_if_there_is_none(monkeypatch: pytest.MonkeyPatch) -> None
 def test_public_objects_hide_their_internals() -> None:
     with Client("memory://") as client:
         assert not {"run", "call", "stream", "endpoint"} & set(dir(client))
+
         session = client.session("10s")
         assert session == client.session(10)
         public = {name for name in dir(session) if not name.startswith("_")}
         assert public == {"lease", "ttl", "state", "cause", "remaining", "check", "on_lost"}
+
         assert client.lease.grant("1m").ttl == 60

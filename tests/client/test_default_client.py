@@ -61,11 +61,13 @@ async def stored(key: str) -> str | None:
 def test_configure_is_for_threads_and_event_loops() -> None:
     coord.configure("memory://", namespace="shop/")
     coord.configure("memory://", namespace="shop/")  # as in a module that is loaded twice
+
     client = coord.default_client()
     client.put("a", "1")
     assert client.namespace == b"shop/"
     for _ in range(2):
         assert asyncio.run(stored("a")) == "1"
+
     client.close()
     assert coord.default_client().get("a") is None  # the settings are kept, although the in-process server is new
 
@@ -79,9 +81,11 @@ def test_configure_never_leaves_something_on_another_server(monkeypatch: pytest.
                 coord.configure("http://127.0.0.1:2")
 
     asyncio.run(late())
+
     client = coord.default_client()
     with pytest.raises(UsageError, match="already open"):
         coord.configure("http://127.0.0.1:2")
+
     client.close()
     coord.configure("http://127.0.0.1:2")
     assert coord.default_client().endpoints == ("127.0.0.1:2",)
@@ -98,9 +102,11 @@ def test_a_chosen_client_stays_the_default_until_its_block_is_left() -> None:
         coord.use_as_default(first)
         gc.collect()
         assert coord.default_client() is first
+
         with coord.use_as_default(second) as chosen:
             assert coord.default_client() is chosen is second
         assert coord.default_client() is first
+
     with pytest.raises(ClosedError):
         coord.lock("stock").acquire()  # not the server named in the environment
 
@@ -130,9 +136,11 @@ def test_a_recipe_keeps_the_client_that_was_the_default_when_it_was_made() -> No
     with coord.connect("memory://") as first, coord.connect("memory://") as second:
         with coord.use_as_default(first):
             visits = coord.counter("visits")
+
         with coord.use_as_default(second):
             visits.add()
         assert first.counter("visits").add() == 2
+
     with pytest.raises(ClosedError):
         visits.add()
 
@@ -148,6 +156,7 @@ def test_objects_may_be_created_before_the_settings_are_known() -> None:
 
     assert asyncio.run(main()) == 1
     assert early.add() == 2
+
     coord.default_client().close()
     with pytest.raises(ClosedError):
         early.add()
@@ -177,6 +186,7 @@ def test_configure_adds_to_earlier_settings_but_keeps_credentials_from_other_ser
     coord.configure(namespace="shop/")
     assert defaults.configured["url"] == "http://127.0.0.1:1"
     assert defaults.configured["password"] == "secret"
+
     coord.configure("http://127.0.0.1:2")
     assert defaults.configured == {"url": "http://127.0.0.1:2", "namespace": b"shop/"}
 

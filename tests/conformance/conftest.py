@@ -23,6 +23,7 @@ WIRE_FIXTURES = {"wire", "compacting", "quick", "fresh", "run"}
 
 @pytest.fixture(autouse=True)
 def _remember_server(request: pytest.FixtureRequest, record_property: Callable[[str, object], None]) -> None:
+    """Record the test's server in its report, for the summary."""
     if "server_kind" in request.fixturenames:
         record_property("server", request.getfixturevalue("server_kind"))
         record_property("wire", bool(WIRE_FIXTURES.intersection(request.fixturenames)))
@@ -30,6 +31,7 @@ def _remember_server(request: pytest.FixtureRequest, record_property: Callable[[
 
 @pytest.fixture
 def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
+    """A client of the shared server, in a namespace of this test's own."""
     with coord.connect(server.endpoint, namespace=prefix) as client:
         yield client
 
@@ -43,6 +45,7 @@ def newest_rules(server_kind: str) -> None:
 
 @pytest.fixture
 def other(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
+    """A second client in the same namespace as `client`, which stands for another process."""
     with coord.connect(server.endpoint, namespace=prefix) as client:
         yield client
 
@@ -141,12 +144,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Skip tests that would crash a server."""
     kept: list[pytest.Item] = []
     left_out: list[pytest.Item] = []
+
     for item in items:
         marker = item.get_closest_marker("unsafe")
         callspec = getattr(item, "callspec", None)
         kind = callspec.params.get("server_kind") if callspec else None
         crashes = marker is not None and BY_CASE[marker.args[0]].answer(str(kind)) is CRASH
         (left_out if crashes else kept).append(item)
+
     if left_out:
         items[:] = kept
         config.hook.pytest_deselected(items=left_out)
@@ -198,11 +203,13 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     if not tally.counts:
         return
     write_line = terminalreporter.write_line
+
     terminalreporter.section("conformance")
     write_line(f"{len(tally.cases)} distinct cases, {len(tally.wire_cases)} of them directly on the wire")
     for server, outcomes in sorted(tally.counts.items()):
         shown = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
         write_line(f"  {server:8} {shown}")
+
     write_line(f"{len(DIFFERENCES)} intended differences (bundled follows the newest etcd):")
     for difference in DIFFERENCES:
         answers = {"bundled": difference.bundled, **difference.others}

@@ -62,9 +62,11 @@ class Requests:
         return self.random.choice([b"", b"", b"\0", *self.random.sample(ENDS, 3)])
 
     def some_revision(self) -> int:
+        """Return 0 (the current revision) or any other, including invalid ones."""
         return 0 if self.maybe(0.6) else self.random.randint(-1, self.revision + 2)
 
     def bound(self) -> int:
+        """Return an operand for a revision filter or comparison."""
         return self.random.choice([0, 0, 0, self.random.randint(-1, self.revision + 1)])
 
     def value(self) -> bytes:
@@ -76,15 +78,18 @@ class Requests:
         request.serializable = self.maybe(0.3)
         request.keys_only = self.maybe(0.2)
         request.count_only = self.maybe(0.1)
+
         if self.maybe(0.4):
             request.sort_order = self.random.choice(SORT_ORDERS)
             if not sorted_by_key:
                 request.sort_target = self.random.choice(SORT_TARGETS)
+
         if self.maybe(0.2):
             request.min_mod_revision = self.bound()
             request.max_mod_revision = self.bound()
             request.min_create_revision = self.bound()
             request.max_create_revision = self.bound()
+
         return request
 
     def put(self, *, keeping: bool = True) -> rpc_pb2.PutRequest:
@@ -102,10 +107,12 @@ class Requests:
 
     def compare(self) -> rpc_pb2.Compare:
         compare = rpc_pb2.Compare(key=self.key(), range_end=self.end() if self.maybe(0.3) else b"")
+
         target: Any = self.random.randint(0, 4)
         result: Any = self.random.randint(0, 3)
         compare.result = UNKNOWN if self.maybe(0.03) else result
         compare.target = UNKNOWN if self.maybe(0.03) else target
+
         match target if self.maybe(0.9) else self.random.randint(0, 4):
             case 0:
                 compare.version = self.random.randint(0, 3)

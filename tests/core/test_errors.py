@@ -11,6 +11,7 @@ def test_the_tree_in_the_docstring_matches_the_classes() -> None:
     for indent, name in re.findall(r"(?m)^([│ ]*)[├└]── (\w+)", errors.__doc__ or ""):
         path[len(indent) // 4 + 1 :] = [name]
         documented[name] = path[-2]
+
     classes = [
         value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, errors.CoordError)
     ]

@@ -45,6 +45,7 @@ def test_a_call_is_reported_with_its_error(client, seen):
     client.put("k", "v")
     with pytest.raises(coord.RequestRefused) as refused:
         client.put("k", "v", lease=7)
+
     put, failed = [event for event in seen if isinstance(event, CallEnded) and event.method == "Put"]
     assert put.error is None
     assert put.seconds > 0
@@ -55,6 +56,7 @@ def test_a_call_is_reported_with_its_error(client, seen):
 def test_failed_attempts_are_reported(seen):
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client, pytest.raises(coord.Unavailable):
         client.get("k")
+
     attempts = [event for event in seen if getattr(event, "endpoint", "") == "127.0.0.1:1"]
     assert len(attempts) > 1
     assert all(isinstance(event, CallRetried) for event in attempts[:-1])
@@ -79,11 +81,14 @@ def test_ownership_is_reported(client, seen, kind: str, name: str, take: Callabl
 
 def test_the_wait_is_reported(client, seen):
     first = client.lock("a").acquire()
+
     waiting = threading.Thread(target=lambda: client.lock("a").acquire().release())
     waiting.start()
     until(lambda: len(client.lock("a").contenders()) == 2, "the second one waits")
+
     first.release()
     waiting.join()
+
     first_wait, second_wait = [event.waited for event in seen if isinstance(event, Acquired)]
     assert 0 < first_wait < second_wait
 
@@ -92,7 +97,7 @@ def test_each_guard_of_a_reentrant_lock_is_reported(client, seen):
     lock = client.rlock("a")
     with lock, lock:
         pass
-    assert [len(event) for event in ownership(seen)] == [3, 3, 4, 4]
+    assert [len(summary) for summary in ownership(seen)] == [3, 3, 4, 4]  # two acquisitions, two releases
     assert [event.waited > 0 for event in seen if isinstance(event, Acquired)] == [True, False]
 
 
@@ -112,10 +117,12 @@ def test_a_lock_whose_key_was_deleted_is_lost(client, seen):
 
 def test_a_lost_lease_is_reported_once(client, seen):
     held = client.lock("a", ttl=1).acquire()
+
     client.lease.revoke(held.lease)
     assert held.lost.wait(20)
     assert not held.release()
-    until(lambda: len(ownership(seen)) > 1, "the loss is told")
+
+    until(lambda: len(ownership(seen)) > 1, "the loss is reported")
     assert ownership(seen)[1:] == [("lost", "lock", "a", "expired")]
 
 
@@ -140,6 +147,7 @@ def test_jobs_are_reported_with_their_outcome(client, seen):
         raise ZeroDivisionError
     with jobs.take():
         pass
+
     assert [summary[-1] for summary in ownership(seen)] == ["mail", "returned", "mail", "done"]
 
 
@@ -172,6 +180,7 @@ def test_a_failing_listener_does_not_affect_calls_or_other_listeners(client, see
         client.put("k", "v")
     finally:
         remove()
+
     assert any(isinstance(event, CallEnded) for event in seen)
     assert "a listener failed" in caplog.text
 
@@ -181,9 +190,11 @@ def test_a_listener_is_removed_once():
     found: list[AnyEvent] = []
     first = coord.events.add_listener(found.append)
     second = coord.events.add_listener(found.append)
+
     first()
     first()
     assert len(events.listeners) == len(before) + 1
+
     second()
     assert events.listeners == before
 
@@ -202,4 +213,5 @@ def test_a_late_listener_gets_no_release_without_its_acquisition(client):
     remove = coord.events.add_listener(late.append)
     held.release()
     remove()
+
     assert ownership(late) == []

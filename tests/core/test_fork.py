@@ -41,9 +41,11 @@ class Caller:
 def test_a_fork_waits_for_look_ups_in_progress() -> None:
     caller = Caller()
     assert caller.inside.wait(10)
+
     threading.Timer(0.05, caller.leave.set).start()
     fork._before_fork()
     assert fork._blocking_threads == set()
+
     fork._after_fork_in_parent()
     caller.thread.join()
 
@@ -52,8 +54,10 @@ def test_a_fork_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fork, "BLOCK_SECONDS", 0.01)
     caller = Caller()
     assert caller.inside.wait(10)
+
     fork._before_fork()
     assert fork._blocking_threads == {caller.thread.ident}
+
     fork._after_fork_in_parent()
     caller.leave.set()
     caller.thread.join()
@@ -64,8 +68,10 @@ def test_look_ups_wait_for_a_fork_in_progress() -> None:
     caller = Caller()
     assert not caller.inside.wait(0.05)
     assert fork._blocking_threads == set()
+
     fork._after_fork_in_parent()
     assert caller.inside.wait(10)
+
     caller.leave.set()
     caller.thread.join()
 
@@ -92,5 +98,6 @@ def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.
     monkeypatch.setattr(Core, "reset", reset_and_record)
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     connection.close()
+
     assert found == []
     assert parents_pool.closed

@@ -79,9 +79,12 @@ async def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_w
 @pytest.mark.linux
 def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() -> None:
     box = Mailbox()
+
+    # The handler runs from 0.05 s to 0.35 s, and the timeout expires in between. `rescue` ends a wait that hangs.
     interrupt = threading.Timer(0.05, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
     rescue = threading.Timer(20, box.post)
     previous = signal.signal(signal.SIGUSR1, lambda *_: threading.Event().wait(0.3))
+
     try:
         rescue.start()
         interrupt.start()

@@ -38,6 +38,7 @@ def test_settings_are_read_from_pyproject_toml(name, tmp_path, coord_client):
     toml = tmp_path / "pyproject.toml"
     command.init(Config(ini, toml_file=toml), str(tmp_path / "migrations"), template="pyproject")
     (tmp_path / "migrations/env.py").write_text("raise LookupError('env.py was found')")
+
     with pytest.raises(LookupError, match="was found"):
         upgrade_once(str(tmp_path / name))
 
@@ -46,6 +47,7 @@ def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client)
     (tmp_path / "env.py").write_text(ENV)
     (tmp_path / "versions").mkdir()
     (tmp_path / "versions/one.py").write_text("revision, down_revision = 'one', None\ndef upgrade(): pass")
+
     for tenants in ("b", "ab", "abd", "abcd"):
         config = Config(attributes={"url": f"sqlite:///{tmp_path}/db", "tenants": tenants})
         config.set_main_option("script_location", str(tmp_path))
@@ -57,12 +59,14 @@ def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client)
 
 def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_client, caplog):
     def application_with(*revisions):
+        """Return the configuration of an application that has these migrations."""
         folder = tmp_path / "".join(revisions)
         (folder / "versions").mkdir(parents=True)
         (folder / "env.py").write_text(ENV)
         for parent, name in zip((None, *revisions), revisions, strict=False):
             source = f"revision, down_revision = {name!r}, {parent!r}\ndef upgrade(): pass"
             (folder / f"versions/{name}.py").write_text(source)
+
         config = Config(attributes={"url": f"sqlite:///{tmp_path}/db", "tenants": "t"})
         config.set_main_option("script_location", str(folder))
         return config
@@ -71,8 +75,10 @@ def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_cl
     upgrade_once(application_with("one", "two", "three"))
     upgrade_once(old)
     assert "the database is at three, which is newer than this application" in caplog.text
+
     with pytest.raises(CommandError, match="three"):
         upgrade_once(application_with("one", "diverged"))
+
     command.upgrade(application_with("one", "two", "three", "unrecorded"), "head")
     with pytest.raises(CommandError, match="unrecorded"):
         upgrade_once(old)

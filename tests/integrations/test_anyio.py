@@ -57,6 +57,7 @@ async def test_waiting_for_a_thread_does_not_spin(
     async with coord.aio.connect("memory://") as client:
         task = asyncio.create_task(run_in_scope())
         await asyncio.to_thread(started.wait, PATIENCE)
+
         scope.cancel()
         await let_the_loop_run()
         if also_by_asyncio:

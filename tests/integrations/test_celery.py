@@ -27,11 +27,14 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
     yesterday = datetime.now(UTC) - timedelta(days=1, minutes=1)
     daily = {"task": "report", "schedule": crontab("0", "0"), "last_run_at": yesterday}
     app.conf.update(timezone="Asia/Tokyo", enable_utc=utc, beat_schedule={"daily": daily}, beat_max_loop_interval=1)
+
     with coord.connect("memory://") as client, coord.use_as_default(client):
         first = RecordingScheduler(app)
         assert first.tick() == 0
         assert first.sent == ["report"]
         assert first.tick() > 0
+
+        # The first beat dies.
         for lease in client.lease.list():
             client.lease.revoke(lease)
         second = RecordingScheduler(app)
@@ -43,10 +46,13 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
 
 def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_client) -> None:
     def lead(*tasks: str) -> RecordingScheduler:
+        """Start a beat with these tasks, in place of the current leader."""
         for lease in coord_client.lease.list():
             coord_client.lease.revoke(lease)
+
         app = Celery("shop", broker="memory://", set_as_current=False)
         app.conf.beat_schedule = {task: {"task": task, "schedule": 3600} for task in tasks}
+
         beat = RecordingScheduler(app)
         until(lambda: beat.tick() > 0, "it leads")
         return beat

@@ -19,6 +19,8 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda _: None) -> None:
+    """Send a GET request to an ASGI application, and pass each message of the response to `on_message`."""
+
     async def send(message: Any) -> None:
         on_message(message)
 
@@ -62,6 +64,7 @@ def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan)
     app.get("/", dependencies=[Depends(coordinator.lock("report"))])(lambda: None)
+
     with TestClient(app) as browser:
         with coord_client.lock("report"):
             response = in_thread(lambda: browser.get("/"))
@@ -95,11 +98,13 @@ async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_cl
     async with coordinator.lifespan(app):
         request = asyncio.create_task(get(app, path, sent.append))
         await asyncio.to_thread(started.wait, PATIENCE)
+
         request.cancel()
         await asyncio.wait([request])
         assert request.cancelled()
         sent.clear()
         asyncio.get_running_loop().call_later(0.2, finish.set)  # during the shutdown
+
     assert held_at_end == [True]
     assert sent == []
 
@@ -146,6 +151,7 @@ async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_cl
         held: Annotated[coord.aio.Guard, Depends(coordinator.lock("report"))], background: BackgroundTasks
     ) -> Response:
         async def lose(phase: str) -> None:
+            """Lose the lock if this is the phase under test."""
             if phase == when:
                 coord_client.delete(held.key)
                 with contextlib.suppress(coord.LockLost):
@@ -197,5 +203,6 @@ def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client)
     with TestClient(app) as browser:
         assert browser.get("/v1/").status_code == 504
         assert coord_client.lock("report").holder() is not None
+
         finish.set()
         until(lambda: coord_client.lock("report").holder() is None, "the lock is released")

@@ -45,6 +45,7 @@ def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Cli
     may_respond = threading.Event()
 
     def ready() -> bool:
+        """Block the first call until the test lets it respond."""
         first = not called.is_set()
         called.set()
         return not first or may_respond.wait(20)
@@ -55,14 +56,17 @@ def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Cli
             check = orders.unary_unary(CHECK)
             slow = check.future(b"")
             assert called.wait(20)
+
             coord_client.register("orders", new).open()
             registration.close()
             until(lambda: check(b"") == NOT_SERVING, "the new instance gets the calls")
+
             may_respond.set()
             assert slow.result(20) == SERVING
 
 
 def status_of(call: Any, **options: Any) -> Any:
+    """Return the response of a call, or the code of its error."""
     try:
         return call(b"", **options)
     except grpc.RpcError as error:
@@ -75,13 +79,16 @@ def test_every_kind_of_address_gets_calls_despite_a_proxy(
     monkeypatch.setenv("http_proxy", f"http://{NOT_LISTENING}")
     hosts = {"127.0.0.1", "localhost", *(["[::1]"] if has_ipv6() else [])}
     called: set[str] = set()
+
     with ExitStack() as stack:
         for host in hosts:
             # With "localhost:0", gRPC picks a port on ::1, and omits 127.0.0.1 if that port is in use there.
             ip = "127.0.0.1" if host == "localhost" else host
             address = stack.enter_context(serving(host=ip, ready=partial(called.add, host)))
             coord_client.register("orders", address.replace(ip, host)).open()
+
         coord_client.register("orders", "localhost:not-a-port").open()
+
         check = stack.enter_context(channel("orders")).unary_unary(CHECK)
         until(lambda: check(b"") and called == hosts, "every instance has had a call")
 
@@ -93,6 +100,7 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
         coord_client.register("orders", good).open()
         coord_client.register("orders", hanging).open()
         check = stack.enter_context(channel("orders")).unary_unary(CHECK)
+
         until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
 
@@ -118,6 +126,7 @@ def test_waiting_for_ready_follows_the_service(
         waiting = in_thread(lambda: check(b"", wait_for_ready=True))
         assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
         assert not ready.done()
+
         coord_client.register("orders", address).open()
         assert waiting() == SERVING
         assert ready.result(20) is None
@@ -137,6 +146,7 @@ async def test_waiting_for_ready_follows_the_service_in_asyncio(unregistered_add
         stream = orders.stream_stream(CHECK)(iter([b""]), wait_for_ready=True)
         with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
             await check(b"", wait_for_ready=True, timeout=0.2)
+
         async with client.register("orders", unregistered_address):
             await orders.channel_ready()
             assert [await unary, *[response async for response in stream]] == [SERVING, SERVING]
@@ -158,9 +168,11 @@ def test_an_instance_has_the_certificate_of_its_service(coord_client: coord.Clie
     authority = Authority(tmp_path / "authority")
     certificate, key = authority.issue("orders", "subjectAltName=DNS:orders.coord.internal")
     trust = grpc.ssl_channel_credentials(authority.ca.read_bytes())
+
     with serving(grpc.ssl_server_credentials([(key.read_bytes(), certificate.read_bytes())])) as address:
         coord_client.register("orders", address).open()
         coord_client.register("bills", address).open()
+
         with channel("orders", credentials=trust) as orders:
             assert orders.unary_unary(CHECK)(b"") == SERVING
         with channel("bills", credentials=trust) as bills, pytest.raises(grpc.RpcError, match="Hostname"):

@@ -74,6 +74,7 @@ class _Handler(BaseHTTPRequestHandler):
         if not self.raw_requestline or not self.parse_request():
             self.close_connection = True
             return
+
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         assert isinstance(self.server, Instance)
         self.server.received.append(f"{self.command} {self.path} {self.headers['Host']} {body}".strip())
@@ -84,6 +85,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def good() -> Iterator[Instance]:
+    """An instance that responds to every request."""
     with Instance() as instance:
         yield instance
         instance.shutdown()
@@ -91,6 +93,7 @@ def good() -> Iterator[Instance]:
 
 @pytest.fixture
 def broken() -> Iterator[Instance]:
+    """An instance that reads each request, and then closes the connection."""
     with Instance(answers=False) as instance:
         yield instance
         instance.shutdown()
@@ -167,6 +170,7 @@ CLIENTS: dict[str, Any] = {
 
 @pytest.fixture(params=CLIENTS)
 def send(request: pytest.FixtureRequest, authority: Authority, coord_client: coord.Client) -> Iterator[Send]:
+    """Sends requests to the service "orders", with each of the HTTP libraries in turn."""
     with CLIENTS[request.param](authority.ca) as send:
         yield send
 
@@ -199,9 +203,11 @@ def test_a_post_is_sent_again_if_there_was_no_connection(
 def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: Instance, broken: Instance) -> None:
     coord_client.register("orders", good.address).open()
     coord_client.register("orders", broken.address).open()
+
     for _ in range(4):
         with suppress(*FAILURES):
             send("POST")
+
     assert broken.received
     assert len(good.received + broken.received) == 4
 
@@ -211,6 +217,7 @@ def test_a_put_is_sent_again_if_the_connection_broke(
 ) -> None:
     coord_client.register("orders", good.address).open()
     coord_client.register("orders", broken.address).open()
+
     while not broken.received:
         assert send("PUT") == "ok"
     assert good.received[-1] == broken.received[-1]
@@ -221,6 +228,7 @@ def test_an_instance_that_hangs_is_ejected(send: Send, coord_client: coord.Clien
         coord_client.register("orders", f"127.0.0.1:{hanging.getsockname()[1]}").open()
         with pytest.raises(TIMEOUTS):
             send("POST", timeout=0.2)
+
         coord_client.register("orders", good.address).open()
         until(lambda: succeeds(send), "the new instance is known")
         assert [send("POST", timeout=3) for _ in range(4)] == ["ok"] * 4
@@ -266,6 +274,7 @@ def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, m
 
     monkeypatch.setattr(coord, "discover", discover_together)
     first, second = (in_thread(lambda: services.attempts("orders").address) for _ in range(2))
+
     assert first() == "a:1"
     assert second() == "a:1"
     services.close()
@@ -276,9 +285,11 @@ def test_an_instance_has_the_certificate_of_its_service(
 ) -> None:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("orders", "subjectAltName=DNS:orders.coord.internal"))
+
     with Instance(tls=tls) as instance:
         coord_client.register("orders", instance.address).open()
         coord_client.register("bills", instance.address).open()
+
         with pytest.raises(FAILURES, match=r"not valid for 'bills\.coord\.internal'"):
             send("POST", SAFE_URL.replace("orders", "bills"))
         assert send("POST", SAFE_URL) == "ok"

@@ -38,11 +38,13 @@ def test_calls_are_children_of_the_callers_span(tracer, spans):
         client.put("secret", "xyzzy")
         with pytest.raises(coord.RequestRefused):
             client.put("secret", "xyzzy", lease=7)
+
     put, refused = [span for span in spans.get_finished_spans() if span.name == "Put"]
     assert put.parent.span_id == request.get_span_context().span_id
     assert request.start_time <= put.start_time < put.end_time <= request.end_time
     assert put.attributes["db.system.name"] == "etcd"
     assert put.status.status_code is StatusCode.UNSET
+
     assert refused.status.status_code is StatusCode.ERROR
     assert refused.attributes["error.type"] == "LeaseNotFound"
 
@@ -52,6 +54,7 @@ def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
         client.put("secret", "xyzzy")
         with pytest.raises(coord.RequestRefused):
             client.put("secret", "xyzzy", lease=7)
+
     recorded = "".join(span.to_json() for span in spans.get_finished_spans()) + reader.get_metrics_data().to_json()
     assert "acquire lock" in recorded
     assert "secret" not in recorded
@@ -77,6 +80,7 @@ def test_it_can_be_instrumented_again(tracer, spans):
     instrument()
     uninstrument()
     uninstrument()
+
     with coord.connect("memory://") as client:
         client.put("k", "v")
     assert spans.get_finished_spans() == ()

@@ -30,6 +30,7 @@ def test_calls_are_counted_with_their_errors(client, registry):
     client.put("k", "v")
     with pytest.raises(coord.RequestRefused):
         client.put("k", "v", lease=7)
+
     count = registry.get_sample_value
     assert count("coord_client_requests_total", {"method": "Put", "error": ""}) == 2
     assert count("coord_client_requests_total", {"method": "Put", "error": "LeaseNotFound"}) == 1
@@ -41,6 +42,7 @@ def test_what_is_held_is_shown(client, registry):
     with client.lock("a"), client.lock("b"), client.election("cron").lead():
         assert value("coord_locks_held", {"kind": "lock"}) == 2
         assert value("coord_is_leader", {"election": "cron"}) == 1
+
     assert value("coord_locks_held", {"kind": "lock"}) == 0
     assert value("coord_is_leader", {"election": "cron"}) == 0
     assert value("coord_lock_wait_seconds_count", {"kind": "lock"}) == 2
@@ -49,9 +51,11 @@ def test_what_is_held_is_shown(client, registry):
 def test_losses_and_jobs_are_counted(client, registry):
     with pytest.raises(coord.LockLost), client.lock("a") as held:
         client.delete(held.key)
+
     client.queue("mail").put("x")
     with client.queue("mail").take():
         pass
+
     value = registry.get_sample_value
     assert value("coord_locks_held", {"kind": "lock"}) == 0
     assert value("coord_locks_lost_total", {"kind": "lock", "cause": "revoked"}) == 1
@@ -69,9 +73,12 @@ def test_the_file_follows_the_registry(tmp_path):
         writer.start()
         until(path.exists, "the file, without any instance")
         assert addresses() == []
+
         with client.register("shop", "10.0.0.7:80", metadata={"version": "3"}), client.register("other", "10.0.0.8:80"):
             until(lambda: addresses() == [["10.0.0.7:80"]], "the instance")
             assert json.loads(path.read_text())[0]["labels"]["__meta_coord_metadata_version"] == "3"
+
         until(lambda: addresses() == [], "the instance has left")
+
     writer.join(20)
     assert not writer.is_alive()

@@ -55,7 +55,7 @@ class Deployment:
     def start(
         self, service: str | None = "orders", address: str = ADDRESS, check: Any = None, **settings: Any
     ) -> Worker:
-        """Start a worker. Its first probe waits until it is ready, unless `be_impatient` was called."""
+        """Start a worker. Its first probe waits until it is ready, unless `shorten_first_probe` was called."""
         coord.configure(self.server.url, **{"user": "shop", "password": "secret", "namespace": "shop/", **settings})
         if self.framework == "flask":
             return self._start_flask(service, address, check)

@@ -30,6 +30,7 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
     with coord.connect("memory://") as client:
         old = client.lock("stock").acquire()
         write(engine, old)
+
         client.lease.revoke(old.lease)
         with client.lock("stock") as new:
             write(engine, old)  # no other owner has written yet
@@ -37,8 +38,10 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
             write(engine, new)
             with pytest.raises(LockLost, match="a later owner has already written") as caught:
                 write(engine, old)
+
             assert caught.value.name == "stock"
             assert caught.value.fence == old.fence
+
             with engine.connect() as connection:
                 assert connection.execute(select(fences)).all() == [("stock", new.fence)]
 
@@ -47,6 +50,7 @@ def test_a_former_leader_is_refused(engine: Engine) -> None:
     with coord.connect("memory://") as client:
         old = client.election("cron").campaign("first")
         client.lease.revoke(old.lease)
+
         with client.election("cron").lead("second") as new:
             write(engine, new)
             with pytest.raises(LeadershipLost):

@@ -67,6 +67,7 @@ def module_name(path: Path) -> str:
 def python_files() -> tuple[Source, ...]:
     """Parse all Python files in the repository, except generated ones."""
     found = []
+
     gc.collect()
     gc.disable()  # every collection, now or later, would scan these millions of nodes
     try:

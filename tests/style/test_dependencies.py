@@ -9,6 +9,7 @@ NAME = re.compile(r"^[A-Za-z0-9._-]+")
 
 
 def declared() -> set[str]:
+    """Return the names of all dependencies in pyproject.toml, including optional ones and groups."""
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = settings["project"]
     wanted = list(project["dependencies"])
@@ -26,13 +27,9 @@ def explained() -> dict[str, str]:
 def test_each_dependency_has_a_reason():
     rows = explained()
     report([f"docs/reference/dependencies.md does not explain {name}" for name in sorted(declared() - set(rows))])
-    report(
-        [
-            f"docs/reference/dependencies.md says too little about {name}"
-            for name, rest in rows.items()
-            if len(rest) < 30
-        ]
-    )
+
+    too_short = [name for name, reason in rows.items() if len(reason) < 30]
+    report([f"docs/reference/dependencies.md says too little about {name}" for name in too_short])
 
 
 def test_no_reason_without_dependency():
@@ -50,6 +47,7 @@ def test_floors_are_those_of_the_project():
         match[1].lower(): match[2] for requirement in wanted if (match := re.match(r"([\w-]+)>=([\d.]+)", requirement))
     }
     assert len(floors) == len(wanted), "a dependency without a floor"
+
     stated = {name: explained()[name].split("|")[0].strip() for name in floors}
     assert stated == floors
 
@@ -57,5 +55,6 @@ def test_floors_are_those_of_the_project():
 def test_every_dependency_is_pinned_for_development():
     lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]
     report([line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+( ; .+)?", line)])
+
     pinned = {line.partition("==")[0] for line in lines}
     report([f"{name} is not pinned; run `nox -s constraints`" for name in sorted(declared() - pinned)])

@@ -26,6 +26,7 @@ def text(name: str) -> str:
 def test_page_on_compatibility_is_complete() -> None:
     """After a change run ``python -m tests.support.compatibility``."""
     assert compatibility.PAGE.read_text(encoding="utf-8") == compatibility.document()
+
     for difference in DIFFERENCES:
         assert set(difference.about) <= set(METHODS) | set(compatibility.PATHS)
         assert bool(difference.about) == (difference.answer("bundled") != difference.answer("etcd37")), (
@@ -60,6 +61,7 @@ def test_links_work(path: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text(encoding="utf-8")):
         if "://" in target:
             continue
+
         file, _, anchor = target.partition("#")
         found = (path.parent / file).resolve() if file else path
         assert found.exists(), f"{path.name} links to {target}"
@@ -84,6 +86,7 @@ def test_no_example_stores_data_below_the_name_of_a_lock() -> None:
     """Lock waiters would have to read such a key, and Go clients would mistake it for a contender."""
     examples = [text(str(path.relative_to(ROOT))) for path in OUTSIDE_THE_SITE + PAGES]
     examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").rglob("*.py")]
+
     for example in examples:
         for program in programs_in(example) + re.findall(r"^ +>>> .*?\n\n", example, re.S | re.M):
             names = re.findall(r"\b(?:lock|rlock|locks|election)\(\"([^\"]+)\"", program)

@@ -20,9 +20,13 @@ def undeclared(source: Source) -> Iterator[str]:
     for node in ast.walk(source.tree):
         if not isinstance(node, ast.Call) or not node.keywords:
             continue
+
         name = ast.unparse(node.func)
         kind = KINDS.get(name.rpartition(".")[2]) or MAKERS.get(name) or MAKERS.get(name.rpartition(".")[2])
-        for keyword in node.keywords if kind is not None else ():
+        if kind is None:
+            continue
+
+        for keyword in node.keywords:
             if keyword.arg is not None and keyword.arg not in OWN and not hasattr(kind, keyword.arg):
                 yield f"{source.path}:{node.lineno}: {name}({keyword.arg}=…) is not declared in coord/errors.py"
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.style.sources import ROOT, imported, python_files, report
+from tests.style.sources import ROOT, Source, imported, python_files, report
 
 HEAVY = (
     "grpc",  # accounted for a third of coord's import time
@@ -87,6 +87,7 @@ def test_import_prints_nothing():
         cwd=ROOT,
         check=False,
     )
+
     assert done.returncode == 0
     assert done.stdout == ""
     assert done.stderr == ""
@@ -97,17 +98,19 @@ def test_no_dead_test_helper():
     """Every helper module in tests is imported by some test module."""
     wanted = {name for source in python_files() for _, name in imported(source)}
     wanted |= {name.rpartition(".")[0] for name in wanted}
-    report(
-        [
-            f"{source.path}: no test imports it"
-            for source in python_files()
-            if source.module.startswith("tests.")
-            and not source.package
-            and not source.path.name.startswith(("test_", "conftest", "__main__"))
-            and "typing" not in source.path.parts
-            and source.module not in wanted
-            and not runs_alone(source.tree)
-        ]
+
+    helpers = [source for source in python_files() if is_test_helper(source)]
+    report([f"{helper.path}: no test imports it" for helper in helpers if helper.module not in wanted])
+
+
+def is_test_helper(source: Source) -> bool:
+    """Return whether a file is a module in tests that is of use only if another one imports it."""
+    return (
+        source.module.startswith("tests.")
+        and not source.package
+        and not source.path.name.startswith(("test_", "conftest", "__main__"))
+        and "typing" not in source.path.parts
+        and not runs_alone(source.tree)
     )
 
 

@@ -62,6 +62,7 @@ def parameters(value: Any) -> list[tuple[str, Any, Any, str]] | None:
         return None
     if not callable(value):
         return None
+
     return [
         (
             parameter.name,
@@ -74,9 +75,11 @@ def parameters(value: Any) -> list[tuple[str, Any, Any, str]] | None:
 
 
 def differences(blocking: type, asynchronous: type) -> list[str]:
+    """Describe how the two classes differ in their names and signatures."""
     one = surface(blocking)
     other = surface(asynchronous)
     pair = f"{blocking.__name__} / {asynchronous.__name__}"
+
     offences = [f"{pair}: only one has {name}" for name in sorted(set(one) ^ set(other))]
     for name in sorted(set(one) & set(other) - {"__enter__"}):  # it takes no arguments
         if parameters(one[name]) != parameters(other[name]):

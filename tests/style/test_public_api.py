@@ -55,6 +55,7 @@ def test_every_class_of_a_recipe_can_be_imported():
 
 
 def callables(module: types.ModuleType) -> dict[str, object]:
+    """Return the exported functions and classes, and their public methods."""
     found = {
         name: value for name, value in exported(module).items() if inspect.isfunction(value) or inspect.isclass(value)
     }

@@ -68,9 +68,12 @@ def test_a_client_without_the_secret_gets_nothing(listening, sent):
 def test_a_server_without_the_secret_gets_no_request(listening, path, flavor):
     with ThreadPoolExecutor() as threads:
         connected = threads.submit(connect, path, flavor)
+
         with listening.accept()[0] as impostor:
+            # The impostor can only echo a part of what the client has sent.
             impostor.sendall(impostor.recv(64)[:32])
             assert impostor.recv(64) == b""
+
         with pytest.raises(ConnectionRefusedError, match="secret"):
             connected.result()
 
@@ -86,12 +89,14 @@ def test_the_port_of_a_server_that_has_gone_is_not_contacted(listening, path):
 
 def test_a_file_that_other_users_can_access_is_not_trusted(listening, path, tmp_path):
     assert files.is_private(Path(path))
+
     if sys.platform == "win32":
         shared = Path(os.environ["PUBLIC"]) / f"coord-test-{os.getpid()}"
     else:
         shared = tmp_path / "shared"
     shared.write_bytes(Path(path).read_bytes())
     shared.chmod(0o666)
+
     try:
         with pytest.raises(PermissionError):
             connect(str(shared), "blocking")

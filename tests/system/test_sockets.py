@@ -23,6 +23,7 @@ def test_a_shutdown_by_another_thread_ends_the_wait_for_a_silent_peer(pair):
     poll = sockets.new_poll()
     poll.register(pair[0], sockets.READABLE)
     assert not poll.poll(1)
+
     closing = threading.Timer(0.05, pair[0].shutdown, [socket.SHUT_RDWR])
     closing.start()
     assert any(poll.poll(250) for _ in range(80))
@@ -34,6 +35,7 @@ def test_a_hangup_is_noticed_without_reading(pair):
     poll = sockets.new_poll()
     poll.register(pair[0], sockets.READABLE)
     assert not has_hung_up()
+
     pair[1].close()
     assert poll.poll(20_000)
     assert has_hung_up()

@@ -19,17 +19,20 @@ def see_response(
     term: int = 2,
     linear: bool = True,
 ) -> None:
+    """Show the detector a response. `sent` is its mark when the request was sent: (resets, revision, term)."""
     detector.seen(sent or detector.mark, cluster_id=cluster, revision=revision, term=term, linearizable=linear)
 
 
 def test_a_lower_revision_is_reported_once() -> None:
     detector = ResetDetector()
     see_response(detector, 9)
+
     with pytest.raises(ClusterReset) as caught:
         see_response(detector, 3)
     assert caught.value.revision == 3
     assert caught.value.seen_revision == 9
     assert detector.mark == (1, 3, 2)
+
     see_response(detector, 3)
     see_response(detector, 4)
 
@@ -45,19 +48,23 @@ def test_a_lower_term_is_a_reset() -> None:
 def test_another_cluster_id_is_a_reset() -> None:
     detector = ResetDetector()
     see_response(detector, 9)
+
     with pytest.raises(ClusterReset, match="another cluster") as caught:
         see_response(detector, 100, cluster=2, linear=False)
     assert caught.value.cluster_id == 2
     assert caught.value.expected_cluster_id == 1
+
     see_response(detector, 5, cluster=2)
 
 
 def test_serializable_responses_may_be_old() -> None:
     detector = ResetDetector()
     see_response(detector, 9)
+
     see_response(detector, 3, linear=False)
     see_response(detector, 0, cluster=0, term=0, linear=False)
     assert detector.mark[1] == 9
+
     see_response(detector, 20, linear=False)
     assert detector.mark[1] == 9
 
@@ -65,10 +72,12 @@ def test_serializable_responses_may_be_old() -> None:
 def test_concurrent_responses_arrive_in_any_order() -> None:
     detector = ResetDetector()
     see_response(detector, 5)
+
     early = detector.mark
     see_response(detector, 9, sent=early)
     see_response(detector, 6, sent=early)
     assert detector.mark[1] == 9
+
     with pytest.raises(ClusterReset):
         see_response(detector, 4, sent=early)
 
@@ -77,8 +86,10 @@ def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
     detector = ResetDetector()
     see_response(detector, 9)
     early = detector.mark
+
     with pytest.raises(ClusterReset):
         see_response(detector, 1, sent=early, cluster=2)
+
     see_response(detector, 1, sent=early, cluster=2)
     see_response(detector, 2, cluster=2)
     assert detector.mark[0] == 1
@@ -105,6 +116,7 @@ def test_many_threads_report_a_loss_once() -> None:
         thread.start()
     for thread in threads:
         thread.join()
+
     assert len(raised) == len(reported) == 1
 
 
@@ -113,9 +125,11 @@ def test_listeners() -> None:
     reported: list[ClusterReset] = []
     remove_listener = detector.on_lost(reported.append)
     see_response(detector, 9)
+
     detector.reset(ClusterReset("a watch is ahead of its server"))
     assert [str(error) for error in reported] == ["a watch is ahead of its server"]
     see_response(detector, 1)
+
     remove_listener()
     remove_listener()
     detector.reset(ClusterReset("again"))

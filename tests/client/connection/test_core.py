@@ -53,7 +53,7 @@ def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     simulate_response(core, 1, None)
     simulate_response(core, 2, Endpoint("b:1"))
     simulate_response(core, 1, ENDPOINT)
-    assert core.reset_detector.mark[0] == 0
+    assert core.reset_detector.mark[0] == 0  # the number of resets
 
 
 def test_the_status_of_another_cluster_at_a_configured_endpoint_is_a_reset() -> None:
@@ -67,10 +67,10 @@ def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> No
     core = Core(Settings((ENDPOINT,)), None)
     simulate_response(core, 2, Endpoint("b:1"))
     simulate_response(core, 1, None)
-    assert core.reset_detector.mark[0] == 0
+    assert core.reset_detector.mark[0] == 0  # the number of resets
 
 
-# --- what is logged when nobody answers
+# --- what is logged during an outage
 
 
 class OutageLog:
@@ -112,16 +112,21 @@ def test_an_outage_is_logged_once_and_its_end_once(outage: OutageLog) -> None:
     """Regression: a lock without a timeout waited forever and logged nothing."""
     outage.fail_for(3)
     assert not outage.messages, "an outage as short as a restart must not be logged"
+
     outage.fail_for(60)
     assert outage.messages == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
+
     outage.clock.advance(3600)  # no calls during this time
     outage.fail_for(60)
     assert len(outage.messages) == 1, "it is the same outage"
+
     for _ in range(2):
         simulate_response(outage.core, 1, None)
     assert outage.messages[1:] == ["a:1, b:1 is responding again after 3723 s"]
+
     outage.fail_for(60)
     assert len(outage.messages) == 3, "the next one is logged again"
+
     outage.core.heard()  # a watch response
     assert len(outage.messages) == 4
 
@@ -149,7 +154,9 @@ def test_a_member_that_is_unreachable_is_not_an_outage(outage: OutageLog) -> Non
         simulate_response(outage.core, 1, None)
         outage.fail_for(2)
         outage.fail(status=statuses.COMPACTED)  # a rejection counts as a response
+
     for _ in range(10):
         outage.fail(pinned=ENDPOINT)
         outage.clock.advance(1)
+
     assert not outage.messages

@@ -28,6 +28,8 @@ def test_a_simple_token_does_not_expire_while_it_is_used() -> None:
 def test_jwt_is_renewed_before_it_ends_however_much_it_is_used() -> None:
     login = Login("me", "x")
     login.accepted(jwt(exp=1300, username="me"), 0.0, 1000.0)
+
+    # The token was issued at 1000 by the wall clock, so it lasts for 300 s.
     assert not login.needed(200.0)
     assert not login.needed(269.0)
     assert login.needed(271.0)
@@ -45,8 +47,10 @@ def test_refusal_drops_the_token_that_was_used_and_no_newer_one() -> None:
     login.accepted("old.1", 0.0, 0.0)
     used = login.generation
     login.accepted("new.2", 1.0, 0.0)
+
     login.refused(used)
     assert not login.needed(1.0)
+
     login.refused(login.generation)
     assert login.needed(1.0)
 
@@ -57,13 +61,17 @@ def test_a_password_that_changes(tmp_path: Path) -> None:
     file.write_text("old\n")
     login = Login("me", file)
     assert login.read_passwords() == ["old"]
+
     login.last_password = "old"
     assert login.read_passwords() == ["old"]
+
     file.write_text("new\n")
     assert login.read_passwords() == ["new", "old"]
+
     file.unlink()
     with pytest.raises(AuthenticationFailed, match="cannot read the password"):
         login.read_passwords()
+
     assert Login("me", lambda: "made").read_passwords() == ["made"]
 
 

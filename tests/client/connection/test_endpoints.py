@@ -11,8 +11,8 @@ from coord._client.connection.endpoints import REST_FIRST, REST_LIMIT, Endpoints
 A, B, C = (Endpoint(name) for name in ("a:1", "b:1", "c:1"))
 
 
-def create_endpoints(*endpoints: Endpoint, seed: int = 0) -> Endpoints:
-    return Endpoints(endpoints or (A, B, C), random.Random(seed))
+def create_endpoints(*addresses: Endpoint, seed: int = 0) -> Endpoints:
+    return Endpoints(addresses or (A, B, C), random.Random(seed))
 
 
 def test_first_choice_is_random_and_stays() -> None:
@@ -23,6 +23,7 @@ def test_first_choice_is_random_and_stays() -> None:
         firsts[first] += 1
         assert {endpoints.choose(float(now)) for now in range(50)} == {first}
         assert endpoints.current == first
+
     assert set(firsts) == {A, B, C}
     assert min(firsts.values()) > 8
 
@@ -30,8 +31,10 @@ def test_first_choice_is_random_and_stays() -> None:
 def test_a_failed_endpoint_is_avoided_during_its_backoff() -> None:
     endpoints = create_endpoints()
     first = endpoints.choose(0.0)
+
     endpoints.failed(first, 0.0)
     assert endpoints.current is None
+
     others = set()
     for _ in range(30):
         others.add(endpoints.choose(REST_FIRST / 2 - 0.01))
@@ -42,6 +45,7 @@ def test_a_failed_endpoint_is_avoided_during_its_backoff() -> None:
 def test_a_failed_endpoint_is_chosen_again_after_its_backoff() -> None:
     endpoints = create_endpoints(A, B)
     endpoints.failed(A, 0.0)
+
     seen = set()
     for _ in range(30):
         seen.add(endpoints.choose(REST_FIRST))
@@ -58,9 +62,11 @@ def test_the_backoff_doubles_up_to_a_limit_and_a_success_resets_it() -> None:
         rest = endpoints._rests[A].until - now
         rests.append(rest)
         now = endpoints._rests[A].until
+
     for number, rest in enumerate(rests):
         longest = min(REST_LIMIT, REST_FIRST * 2**number)
         assert longest / 2 <= rest <= longest
+
     endpoints.worked(A)
     endpoints.failed(A, now)
     assert endpoints._rests[A].until - now <= REST_FIRST
@@ -128,6 +134,7 @@ def test_others_tells_whether_another_endpoint_is_available() -> None:
     endpoints = create_endpoints(A, B)
     assert endpoints.others(A, 0.0)
     assert not endpoints.others(A, 0.0, {B})
+
     endpoints.failed(B, 0.0)
     assert not endpoints.others(A, 0.0)
     assert endpoints.others(A, REST_FIRST)

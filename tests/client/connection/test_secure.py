@@ -53,6 +53,7 @@ def in_a_task(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
 
 @pytest.fixture(params=[in_a_thread, in_a_task])
 def ask(request: pytest.FixtureRequest) -> Any:
+    """Sends one request, with the blocking transport or with the asyncio one."""
     return request.param
 
 
@@ -86,6 +87,7 @@ def test_calls(ask: Send, authority: Authority) -> None:
     assert isinstance(from_files.cert, Path)
     assert isinstance(from_files.key, Path)
     from_bytes = Tls(ca=from_files.ca.read_bytes(), cert=from_files.cert.read_bytes(), key=from_files.key.read_bytes())
+
     with serving(
         authority.issue("server"),
         clients=authority.ca,
@@ -107,6 +109,7 @@ def test_rejected_certificates(ask: Send, authority: Authority, mistake: str, me
     """Retrying does not help, so the error is raised immediately."""
     names = "subjectAltName=DNS:other.test" if mistake == "another host" else "subjectAltName=IP:127.0.0.1"
     clients = authority.ca if mistake == "no certificate" else None
+
     with serving(authority.issue("wrong", names), clients=clients) as server:
         tls = None if mistake == "no authority" else Tls(ca=authority.ca)
         with pytest.raises(TransportError, match=message) as caught:
@@ -142,11 +145,13 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
     test_ended = threading.Event()
 
     def serve(listener: socket.socket, context: ssl.SSLContext) -> None:
+        """Complete the handshake, send SETTINGS, and shut down TLS while the socket stays open."""
         client, _ = listener.accept()
         with client:
             incoming = ssl.MemoryBIO()
             outgoing = ssl.MemoryBIO()
             tls = context.wrap_bio(incoming, outgoing, server_side=True)
+
             answered = False
             while not answered:
                 incoming.write(client.recv(65536))
@@ -158,6 +163,7 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
                 except ssl.SSLWantReadError:
                     pass
                 client.sendall(outgoing.read())
+
             with contextlib.suppress(ssl.SSLError):
                 tls.unwrap()
             client.sendall(outgoing.read() + b"and more")
@@ -166,15 +172,19 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue("server"))
     context.set_alpn_protocols(["h2"])
+
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=serve, args=(listener, context))
         thread.start()
+
         endpoint = Endpoint(f"127.0.0.1:{listener.getsockname()[1]}", secure=True)
         pool = Pool(endpoint, ContextCache(Tls(ca=authority.ca)))
         with contextlib.suppress(TransportError):
             pool.connect(now() + 20)
+
         test_ended.wait(0.2)
         assert pool._take() is None, "the connection is not used again"
+
         test_ended.set()
         thread.join()
         pool.close()
@@ -184,10 +194,12 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
     """Regression: the client kept presenting the old certificate, even after it had expired."""
     ca = tmp_path / "ca.pem"
     ca.write_bytes(Authority(tmp_path / "old").ca.read_bytes())
+
     with serving(authority.issue("server")) as server:
         pool = Pool(server.endpoint, ContextCache(Tls(ca=ca)))
         with pytest.raises(TransportError, match="not trusted"):
             pool.call(PATH, b"", now() + 20, ())
+
         ca.write_bytes(authority.ca.read_bytes())
         os.utime(ca, ns=(1, 1))  # some file systems have coarse timestamps
         assert pool.call(PATH, b"", now() + 20, ()) == b""
@@ -201,6 +213,7 @@ def test_regular_files_need_no_temporary_directory(
     (_, other_key) = authority.issue("other")
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+
     ssl_context(Tls(authority.ca, cert, key))
     with pytest.raises(UsageError, match="cannot be used: KEY_VALUES_MISMATCH"):
         ssl_context(Tls(authority.ca, cert, other_key))
@@ -211,6 +224,7 @@ def test_regular_files_need_no_temporary_directory(
 def test_invalid_files(authority: Authority, tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     cert, key = authority.issue("own")
+
     for tls, message in (
         (Tls(ca=tmp_path / "none"), "cannot read .*No such file"),
         (Tls(ca=tmp_path / "empty"), "ca is not a certificate"),

@@ -44,6 +44,7 @@ def in_a_task(address: str) -> socket.socket:
 
 @pytest.fixture(params=[in_a_thread, in_a_task])
 def dialled(request: pytest.FixtureRequest) -> Any:
+    """Connects to an address, with the blocking transport or with the asyncio one."""
     return request.param
 
 
@@ -54,7 +55,7 @@ def port() -> Iterator[int]:
 
 
 class FakeResolver:
-    """Fake DNS records. Resolving `slow.test` blocks until `go`."""
+    """Fake DNS records. Resolving `slow.test` blocks until `release` is set."""
 
     def __init__(self, real_look_up: Callable[..., Any]) -> None:
         self.found: dict[str, list[str]] = {}
@@ -101,6 +102,7 @@ def test_a_unix_socket(dialled: Dial, tmp_path: Path) -> None:
     with pytest.raises(OSError, match="No such file") as caught:
         dialled(f"unix:{tmp_path}/s")
     assert reason(caught.value) == "No such file or directory"
+
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(f"{tmp_path}/s")
         listening.listen()
@@ -126,15 +128,18 @@ def test_a_slow_lookup_is_shared(names: FakeResolver, monkeypatch: pytest.Monkey
     """Later calls share the pending lookup. Otherwise a lookup slower than the call timeout would never succeed."""
     names.found["slow.test"] = ["127.0.0.1"]
     address = Address("slow.test:1")
+
     for _ in range(3):
         with pytest.raises(TransportError, match="Deadline"):
             PooledConnection(Exchange()).open(address, now() + 0.01)
+
     box = Mailbox()
     assert address.look(box) is None
     names.release.set()
     assert box.wait(20)
     assert address.look(box) == [(socket.AF_INET, ("127.0.0.1", 1))]
     assert names.lookups == 1
+
     monkeypatch.setattr(dialing, "_LOOKUP_VALID_SECONDS", -1.0)
     assert resolve(address)
     assert names.lookups > 1

@@ -25,11 +25,12 @@ EMPTY = b"\0\0\0\0\0"
 
 
 def framed(message: bytes) -> bytes:
+    """Return a message with gRPC's prefix: a flag for compression, and the length."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 class Server:
-    """The client and its peer."""
+    """The client under test, and the library's server connection as its peer."""
 
     def __init__(self) -> None:
         self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
@@ -59,12 +60,14 @@ class Server:
     def answer(
         self, stream_id: int, body: bytes = framed(b"answer"), last: Sequence[tuple[str, str]] = OK_TRAILERS
     ) -> None:
+        """Send a whole response from the library."""
         self.h2.send_headers(stream_id, RESPONSE_HEADERS)
         self.h2.send_data(stream_id, body)
         self.h2.send_headers(stream_id, last, end_stream=True)
         self.flush()
 
     def body(self, stream_id: int) -> bytes:
+        """Return the request data that the library has received on a stream."""
         return b"".join(
             event.data
             for event in self.events
@@ -75,6 +78,7 @@ class Server:
 def test_calls_one_after_the_other() -> None:
     server = Server()
     assert server.client.established
+
     for number in range(3):
         stream_id = server.send_request(b"%d" % number)
         assert server.body(stream_id) == framed(b"%d" % number)
@@ -82,6 +86,7 @@ def test_calls_one_after_the_other() -> None:
         server.answer(stream_id, framed(b"to %d" % number))
         assert server.request.answer == b"to %d" % number
     assert not server.client.exhausted
+
     request = next(event for event in server.events if isinstance(event, h2.events.RequestReceived))
     assert dict(request.headers) == {
         ":method": "POST",
@@ -105,6 +110,7 @@ def test_a_response_can_arrive_in_pieces_of_any_size(size: int) -> None:
         server.h2.send_headers(stream_id, RESPONSE_HEADERS)
         server.h2.send_data(stream_id, framed(answer), pad_length=5)
         server.h2.send_headers(stream_id, OK_TRAILERS, end_stream=True)
+
         data = server.h2.data_to_send()
         replies = b"".join(server.client.receive(data[at : at + size]) for at in range(0, len(data), size))
         assert server.request.answer == answer
@@ -114,15 +120,18 @@ def test_a_response_can_arrive_in_pieces_of_any_size(size: int) -> None:
 def test_a_long_request_is_sent_as_the_window_opens() -> None:
     server = Server()
     message = bytes(range(256)) * 1000
+
     stream_id = server.send_request(message)
     assert len(server.body(stream_id)) == frames.DEFAULT_WINDOW
     assert not server.request.sent
+
     while not server.request.sent:
         server.h2.increment_flow_control_window(50_000)
         server.flush()
         server.h2.increment_flow_control_window(30_000, stream_id)
         server.flush()
     assert server.body(stream_id) == framed(message)
+
     server.answer(stream_id)
     assert server.request.answer == b"answer"
     assert not server.client.exhausted
@@ -131,22 +140,25 @@ def test_a_long_request_is_sent_as_the_window_opens() -> None:
 def test_a_change_of_the_initial_window_applies_to_open_streams() -> None:
     server = Server()
     stream_id = server.send_request(b"x" * 100_000)
+
     server.h2.increment_flow_control_window(1 << 20)
     for window in (1000, 200_000):
         server.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window})
         server.flush()
     assert server.request.sent
-    assert len(server.body(stream_id)) == 100_005
+    assert len(server.body(stream_id)) == 100_005  # with gRPC's prefix
 
 
 def test_a_refusal_before_the_end_of_a_long_request() -> None:
     server = Server()
     stream_id = server.send_request(b"x" * 100_000)
+
     server.h2.send_headers(
         stream_id, [*RESPONSE_HEADERS, ("grpc-status", "8"), ("grpc-message", "too%20long")], end_stream=True
     )
     server.flush()
     assert server.request.answer == Status(statuses.RESOURCE_EXHAUSTED, "too long")
+
     server.answer(server.send_request())
     assert server.request.answer == b"answer"
 
@@ -157,12 +169,14 @@ def test_long_responses_do_not_use_up_the_connection_window(monkeypatch: pytest.
     for _ in range(5):
         stream_id = server.send_request()
         before = server.h2.outbound_flow_control_window
+
         server.h2.send_headers(stream_id, RESPONSE_HEADERS)
         body = framed(b"y" * 250_000)
         for at in range(0, len(body), 16384):
             server.h2.send_data(stream_id, body[at : at + 16384])
         server.h2.send_headers(stream_id, OK_TRAILERS, end_stream=True)
         server.flush()
+
         assert server.request.answer == b"y" * 250_000
         assert before - server.h2.outbound_flow_control_window < 100_000
 
@@ -187,6 +201,7 @@ def test_an_invalid_response_fails_only_its_call(body: bytes, last: list[tuple[s
     server = Server()
     server.answer(server.send_request(), body, last)
     assert server.request.answer == answer
+
     server.answer(server.send_request())
     assert server.request.answer == b"answer"
 
@@ -220,10 +235,12 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     server = Server()
     server.h2.reset_stream(server.send_request(), code)
     server.flush()
+
     answer = server.request.answer
     assert isinstance(answer, Status)
     assert answer.code == meaning
     assert error_mapping.lookup(answer).maybe_applied == (code != frames.REFUSED_STREAM)
+
     server.client.receive(frame(frames.RST_STREAM, 0, 99, frames.NUMBER.pack(code)))
     assert server.request.answer is answer
 
@@ -233,14 +250,19 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
     server = Server()
     server.h2.update_settings({h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: 2})
     server.flush()
+
     requests = [UnaryCall() for _ in range(5)]
     for request in requests:
         server.receive(server.client.start(request, REQUEST_HEADERS, b""))
     assert [request.sent for request in requests] == [True, True, False, False, False]
+
+    # Cancelling a waiting request sends nothing. The next two take the places of those that finish.
     assert server.client.cancel(requests[3]) == b""
     server.answer(1)
     server.answer(3)
     assert [request.sent for request in requests] == [True, True, True, False, True]
+
+    # GOAWAY accepts streams up to 5, which is the third request.
     server.receive(server.client.start(last := UnaryCall(), REQUEST_HEADERS, b""))
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(5, frames.NO_ERROR)))
     assert [request.answer for request in requests[2:]] == [
@@ -272,6 +294,7 @@ def test_small_window_updates_do_not_produce_small_frames() -> None:
     for _ in range(20):
         server.client.start(request := UnaryCall(), REQUEST_HEADERS, b"x" * 60_000)
         requests.append(request)
+
     window_update = frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(100))
     while not requests[-1].sent:
         data = server.client.receive(window_update * 200)
@@ -282,10 +305,12 @@ def test_small_window_updates_do_not_produce_small_frames() -> None:
 def test_a_cancelled_request_resets_its_stream(size: int) -> None:
     server = Server()
     stream_id = server.send_request(b"x" * size)
+
     server.receive(server.client.cancel(server.request))
     resets = [event for event in server.events if isinstance(event, h2.events.StreamReset)]
     assert [event.stream_id for event in resets] == [stream_id]
     assert server.client.cancel(server.request) == b""
+
     server.client.receive(frame(frames.HEADERS, END_HEADERS, stream_id, b"\x88"))
     server.answer(server.send_request())
     assert server.request.answer == b"answer"
@@ -295,9 +320,11 @@ def test_goaway_fails_only_the_requests_that_were_not_accepted() -> None:
     """Accepted requests get a response. The rest can be retried elsewhere, even if they are not idempotent."""
     server = Server()
     stream_id = server.send_request()
+
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(stream_id, frames.NO_ERROR)))
     assert server.client.exhausted
     assert server.request.answer is None
+
     server.answer(stream_id)
     assert server.request.answer == b"answer"
 
@@ -312,6 +339,7 @@ def test_long_headers_of_a_request() -> None:
     server = Server()
     block = call_headers("here", "/service/Method", None, (("token", "t" * 40_000),))
     server.receive(server.client.start(UnaryCall(), block, b"question"))
+
     request = next(event for event in server.events if isinstance(event, h2.events.RequestReceived))
     assert ("token", "t" * 40_000) in request.headers
     assert server.body(1) == framed(b"question")
@@ -333,12 +361,14 @@ def open_stream(server: Server) -> tuple[int, StreamCall]:
 def test_messages_on_a_stream() -> None:
     server = Server()
     stream_id, stream = open_stream(server)
+
     for message in (b"one", b"x" * 100_000):  # the second one has to wait for the server's window
         server.receive(server.client.send(stream, message))
     server.h2.increment_flow_control_window(100_000)
     server.h2.increment_flow_control_window(100_000, stream_id)
     server.flush()
     assert server.body(stream_id) == framed(b"one") + framed(b"x" * 100_000)
+
     responses = [b"", b"a", b"b" * 30_000, b"c"]
     body = b"".join(framed(response) for response in responses)
     for at in range(0, len(body), 7_001):
@@ -346,6 +376,7 @@ def test_messages_on_a_stream() -> None:
         server.flush()
     assert list(stream.messages) == responses
     assert stream.answer is None
+
     server.h2.send_headers(stream_id, OK_TRAILERS, end_stream=True)
     server.flush()
     assert stream.answer == Status(0, "")
@@ -368,8 +399,10 @@ def test_a_server_waits_for_a_reader_that_is_behind() -> None:
 
     long = framed(b"x" * (2 * STREAM_WINDOW))
     assert fill(long) == 0
+
     left = fill(framed(b"y" * 10_000) * (2 * STREAM_WINDOW // 10_005))
     assert left > STREAM_WINDOW // 2
+
     while stream.messages:
         stream.messages.popleft()
         server.receive(server.client.consumed(stream))

@@ -69,6 +69,7 @@ async def test_a_connection_that_the_server_closed_is_replaced(server: Answering
     await call(pool)
     server.connections[0].end()
     assert server.connections[0].ended.acquire(timeout=SECONDS)  # the loop has not polled since
+
     assert await call(pool) == b""
     assert len(server.connections) == 2
 
@@ -82,6 +83,7 @@ async def test_a_server_that_accepts_connections_but_sends_no_settings(
     with pytest.raises(TransportError, match="not established in time") as caught:
         await call(pool, seconds=0.05)
     assert not caught.value.sent
+
     for result in await asyncio.gather(call(pool, seconds=None), call(pool), return_exceptions=True):
         assert "does not respond" in str(result)
 
@@ -93,15 +95,20 @@ async def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering, p
 
     concurrent = asyncio.create_task(call(pool))
     await wait_for_request(server)
+
     with pytest.raises(TransportError, match="Deadline") as caught:
         await call(pool, seconds=0.05)
     assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
     assert caught.value.sent
+
+    # Wait until the server has seen the cancellation of the call that timed out.
     connection, stream_id = waiting[0]
     while not connection.given_up:
         await wait_for_request(server)
+
     server.answer = Connection.say
     assert await call(pool) == b""
+
     connection.say(stream_id)
     connection.send()
     assert await concurrent == b""
@@ -118,11 +125,13 @@ async def test_a_call_continues_on_a_dropped_connection(server: Answering, pool:
         tasks.append(asyncio.create_task(call(pool, seconds=None)))
         await wait_for_request(server)
         pool.drop_idle()
+
     connection, stream_id = waiting[0]
     connection.say(stream_id)
     connection.send()
     assert await tasks[0] == b""
     assert await asyncio.to_thread(connection.ended.acquire, timeout=SECONDS)
+
     pool.close()
     with pytest.raises(TransportError, match="closed"):
         await tasks[1]
@@ -131,6 +140,7 @@ async def test_a_call_continues_on_a_dropped_connection(server: Answering, pool:
 async def test_a_connection_that_was_idle_for_long_is_replaced(server: Answering, pool: AsyncPool) -> None:
     await call(pool)
     assert pool._connection is not None
+
     pool._connection._heard -= dialing.IDLE_SECONDS + 1
     await call(pool)
     assert len(server.connections) == 2
@@ -149,6 +159,7 @@ async def test_a_connection_that_ends_before_the_call_that_waited_for_it(server:
     await pool.connect(None)
     assert pool._connection is not None
     pool._connection.close("gone")
+
     with pytest.raises(TransportError) as caught:
         pool._connection.start(AsyncOpenCall(pool._connection, None), b"", b"")
     assert not caught.value.sent
@@ -166,9 +177,11 @@ async def test_a_response_before_a_connection_that_broke(server: Answering, pool
 
     await pool.connect(None)
     assert pool._connection is not None
+
     task = asyncio.create_task(call(pool))
     await asyncio.sleep(0)
     assert server.connections[0].ended.acquire(timeout=SECONDS)  # the loop has not polled since
+
     pool._connection.write(b"something")
     assert await task == b"yes"
 
@@ -181,7 +194,7 @@ async def test_a_response_that_came_while_the_loop_was_blocked(server: Answering
     await pool.connect(None)
     task = asyncio.create_task(call(pool, seconds=0.1))
     await asyncio.sleep(0)
-    threading.Event().wait(0.3)
+    threading.Event().wait(0.3)  # blocks the loop until after the deadline
     assert len(await task) == 4_000_000
 
 
@@ -219,6 +232,7 @@ async def test_a_server_that_ignores_pings_is_unavailable(
 
     await call(pool)
     server.deaf = True
+
     with pytest.raises(TransportError, match="stopped responding") as caught:
         await call(pool, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
@@ -229,6 +243,7 @@ async def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool:
 
     task = asyncio.create_task(call(pool, seconds=None))
     await wait_for_request(server)
+
     pool.close()
     with pytest.raises(TransportError):
         await task
@@ -240,8 +255,9 @@ async def test_closing_the_pool_fails_calls_that_wait_for_a_connection(server: A
     server.greets = False
 
     tasks = [asyncio.create_task(call(pool)) for _ in range(2)]
-    while not server.connections:  # noqa: ASYNC110 - no event tells
+    while not server.connections:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0.001)
+
     pool.close()
     for result in await asyncio.gather(*tasks, return_exceptions=True):
         assert isinstance(result, ClosedError)
@@ -285,6 +301,7 @@ async def test_a_call_that_is_cancelled_at_any_moment(server: Answering, pool: A
             await asyncio.sleep(0)
         task.cancel()
         await asyncio.wait([task])
+
     assert await call(pool) == b""
     assert pool._connection is not None
     assert not pool._connection.exchange.waiting

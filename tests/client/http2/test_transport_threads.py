@@ -73,6 +73,7 @@ class CallThread:
             self.answer = error
 
     def end(self) -> Any:
+        """Wait for the call, and return its response or its error."""
         self._thread.join(20)
         assert not self._thread.is_alive()
         return self.answer
@@ -81,10 +82,12 @@ class CallThread:
 def test_threads_have_connections_of_their_own(server: Answering, pool: Pool) -> None:
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
+
     both = [CallThread(pool), CallThread(pool)]
     while len(waiting) < 2:
         assert server.asked.wait(20)
     assert len(server.connections) == 2
+
     for connection, _ in waiting:
         connection.end()
     assert [thread.end().sent for thread in both] == [True, True]
@@ -92,13 +95,16 @@ def test_threads_have_connections_of_their_own(server: Answering, pool: Pool) ->
 
 def test_idle_connections_are_closed_and_not_reused(server: Answering, pool: Pool) -> None:
     """A burst must not leak connections, and middleboxes silently drop idle ones."""
+    # Five idle connections, of which only the last has been used recently.
     connections = [pool._connect(now() + 20) for _ in range(5)]
     for connection in connections:
         pool._give_back(connection)
         connection.used -= dialing.IDLE_SECONDS + 1
     connections[4].used = now()
+
     assert call(pool) == b""
     assert [*pool._idle] == [connections[4]]
+
     connections[4].used -= dialing.IDLE_SECONDS + 1
     assert call(pool) == b""
     assert len(server.connections) == 6
@@ -119,6 +125,7 @@ def test_a_server_that_accepts_connections_but_sends_no_settings(
 ) -> None:
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
     server.greets = False
+
     with pytest.raises(TransportError, match="does not respond") as caught:
         call(pool, seconds=None)
     assert not caught.value.sent
@@ -134,13 +141,17 @@ def test_requests_share_an_open_stream(server: Answering, pool: Pool) -> None:
         return pool.call_on_stream(PATH, b"", now() + 20, metadata)
 
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
+
     server.connections[0].end()
     assert server.connections[0].ended.acquire(timeout=20)
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
+
     assert call_on_stream((("token", "new"),)) == b"1"
+
     server.answer = never_respond
     with pytest.raises(TransportError, match="Deadline"):
         pool.call_on_stream(PATH, b"", now() + 0.05, ())
+
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"after")
     assert call_on_stream() == b"after"
 
@@ -167,9 +178,10 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
 
 def test_a_timeout_closes_the_connection(server: Answering, pool: Pool) -> None:
     server.answer = never_respond
-    call_ends = pytest.raises(TransportError, match="Deadline")
-    with call_ends as caught:
+
+    with pytest.raises(TransportError, match="Deadline") as caught:
         call(pool, seconds=0.1)
+
     assert caught.value.status.code == statuses.DEADLINE_EXCEEDED
     assert caught.value.sent
     assert not pool._open_connections(), "the connection must be closed to cancel the call on the server"
@@ -188,9 +200,11 @@ def test_a_timeout_closes_no_other_connection(server: Answering, pool: Pool) -> 
     connections = [pool._connect(now() + 20) for _ in range(5)]
     for connection in connections:
         pool._give_back(connection)
+
     server.answer = never_respond
     with pytest.raises(TransportError):
         call(pool, seconds=0.05)
+
     server.answer = Connection.say
     pool.connect(None)
     assert len(pool._idle) == 4
@@ -225,6 +239,7 @@ def test_a_timeout_set_by_the_application(server: Answering, pool: Pool, seconds
             call(pool, seconds=seconds)
     finally:
         signal.signal(signal.SIGALRM, before)
+
     assert not pool._open_connections()
 
 
@@ -249,6 +264,7 @@ def test_a_request_that_was_sent_completely_counts_as_sent(
 
     call(pool)
     monkeypatch.setattr(PooledConnection, "send", send_then_fail)
+
     with pytest.raises(TransportError) as caught:
         call(pool, b"x" * 100_000)
     assert caught.value.sent
@@ -282,6 +298,7 @@ def test_a_server_that_ignores_pings_is_unavailable(
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 1000)  # the keepalive itself must end the poll
     server.deaf = True
+
     with pytest.raises(TransportError, match="stopped responding") as caught:
         call(pool, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
@@ -303,8 +320,10 @@ def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool: Pool)
     server.answer = never_respond
     waiting_call = CallThread(pool, seconds=None)
     assert server.asked.wait(20)
+
     pool.close()
     assert isinstance(waiting_call.end(), TransportError)
+
     with pytest.raises(ClosedError):
         call(pool)
     assert not pool._open_connections()
@@ -367,6 +386,7 @@ def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Answ
     server.answer = never_respond
     connection = pool._connect(None)
     duplicate = os.dup(connection._socket.fileno())
+
     connection.close()
     ended = server.connections[0].ended.acquire(timeout=20)
     os.close(duplicate)
@@ -379,9 +399,11 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     connection = pool._connect(None)
     duplicate = os.dup(connection._socket.fileno())  # stands in for the parent's descriptor
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
+
     connection.start(pool.headers(PATH, None, ()), b"")
     with pytest.raises(TransportError, match="forked"):
         connection.wait(now() + 20)
+
     connection.close()
     connection._socket.close()  # as the fork hook does
     os.write(duplicate, connection.exchange.ping())
@@ -392,6 +414,7 @@ def test_a_broken_connection_sends_no_signal(server: Answering, pool: Pool) -> N
     """Some programs let SIGPIPE kill them so that they exit quietly when their output is closed."""
     connection = pool._connect(None)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # a blocked signal stays pending even if it is ignored
+
     try:
         connection.abort()
         connection.start(pool.headers(PATH, None, ()), b"")

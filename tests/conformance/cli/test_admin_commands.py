@@ -28,8 +28,11 @@ def shell_blocks(page: str, heading: str) -> list[list[str]]:
 
 
 def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
+    """Runs the commands of the guide, and then the other commands for users and roles."""
     url = fresh_server("--bcrypt-cost=4").endpoint
     cli = partial(run_cli, capsys, "--endpoints", url, "--namespace", "ignored/", "--command-timeout", "30s")
+
+    # The passwords that the commands will ask for, in order.
     monkeypatch.setattr("sys.stdin", io.StringIO("root secret\nshop:secret\r\nchanged\n"))
     for heading in ("Enable authentication", "Add a user for an application"):
         for program, *words in shell_blocks("operations/authentication.md", heading):
@@ -37,21 +40,32 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
                 monkeypatch.setenv("ETCDCTL_USER", "root:root secret")
             else:
                 assert program == "coord"
-                assert cli(*words)[::2] == (0, "")
+                code, _, err = cli(*words)
+                assert code == 0
+                assert err == ""
+
+    # The application's user may write below its prefix only.
     with coord.connect(url, user="shop", password="shop:secret", timeout=30) as client:
         client.put("shop/apples", "12")
         with pytest.raises(PermissionDenied):
             client.put("other", "12")
+
     assert cli("user", "get", "shop", "--detail")[1].split()[3:] == ["shop", "readwrite", "prefix", "shop/"]
     assert json.loads(cli("user", "list", "-w", "json")[1]) == {"users": ["root", "shop"]}
+
     assert cli("user", "passwd", "shop", "--interactive=false")[0] == 0
     assert cli("user", "passwd", "shop")[0] == 2, "an empty password is refused"
+
     assert cli("role", "revoke-permission", "shop", "shop/", "--prefix=true")[0] == 0
     assert "permission denied" in cli("--user", "shop:changed", "--namespace", "", "get", "shop/apples")[2]
+
     assert cli("user", "add", "system:node", "--new-user-password", "secret")[0] == 0
     assert "permission denied" in cli("--user", "system:node", "--password", "secret", "get", "other")[2]
+
     for line in ("user revoke-role shop shop", "role delete shop", "user delete shop", "auth disable"):
-        assert cli(*line.split())[::2] == (0, "")
+        code, _, err = cli(*line.split())
+        assert code == 0
+        assert err == ""
 
 
 def test_the_guide_on_a_full_quota(fresh_server, capsys):
@@ -61,11 +75,13 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
         with pytest.raises(SpaceExceeded):
             until(lambda: not client.put("large", bytes(300_000)), "the quota is reached")
         assert "NOSPACE" in cli("alarm", "list")[1]
+
         revision = str(client.status().header.revision)
         for program, *words in shell_blocks("operations/server.md", "Keep the database small"):
             if program != "export" and words != ["status"]:  # status fails while there is an alarm
                 assert program == "coord"
                 assert cli(*[revision if word.isdecimal() else word for word in words])[0] == 0
+
         assert json.loads(cli("alarm", "list", "-w", "json")[1]) == {"alarms": []}
         client.put("large", bytes(300_000))
 
@@ -80,6 +96,7 @@ def test_member_update(fresh_server, capsys):
 
 @pytest.fixture
 def cli(capsys, endpoint: str, prefix: bytes):
+    """Runs the command on the shared server, and returns its exit code, stdout and stderr."""
     return partial(run_cli, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "30s")
 
 
@@ -87,12 +104,15 @@ def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, pre
     with coord.connect(endpoint, namespace=prefix) as client:
         held = client.lock("invoices").acquire()
         _ = client.lock("invoices-2").acquire()
+
         code, _, err = cli("unlock", "invoices")
         assert code == 2
         assert f"fencing token {held.fence}" in err
         assert "invoices-2/" in err
+
         assert cli("unlock", "invoices", "--yes", "--fence", str(held.fence + 1))[0] == 1
         assert len(client.lock_graph().locks) == 2
+
         assert cli("unlock", "invoices", "--yes")[0] == 0
         assert not client.lock_graph().locks
 
@@ -108,6 +128,7 @@ def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, 
 
         monkeypatch.setattr("sys.stdin.isatty", lambda: True)
         monkeypatch.setattr("click.confirm", release_and_reacquire)
+
         code, _, err = cli("unlock", "invoices")
         assert code == 1
         assert "nothing was revoked" in err
@@ -116,9 +137,11 @@ def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, 
 
 def test_queue_put(cli, endpoint, prefix):
     assert cli("queue", "put", "mail", "{", "--json")[0] == 2
-    ids = [cli("queue", "put", "mail", *words)[1].strip() for words in (["12"], ["12", "--json", "--priority", "0"])]
+    text_job = cli("queue", "put", "mail", "12")[1].strip()
+    urgent_json_job = cli("queue", "put", "mail", "12", "--json", "--priority", "0")[1].strip()
+
     with coord.connect(endpoint, namespace=prefix) as client:
-        for job_id, item in ((ids[1], 12), (ids[0], "12")):
+        for job_id, item in ((urgent_json_job, 12), (text_job, "12")):
             with client.queue("mail").take(timeout=30) as job:
                 assert job.id == job_id
                 assert job.item == item
@@ -138,17 +161,20 @@ def test_queue_cancel(cli, endpoint, prefix):
 
 def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefix):
     hostile = "x\x1b]0;title\x07\x9b2J\r\u202e"
+
     with coord.connect(endpoint, namespace=prefix) as client:
         config = client.config("/app/", author=hostile)
         first = config.update_stored({hostile: hostile}).revision
         config.update_stored({hostile: "plain", "field": hostile})
         client.queue(hostile).put(hostile)
         client.drains(hostile).add(reason=hostile)
+
         with client.lock(hostile), client.register(hostile, "127.0.0.1:1", metadata={hostile: hostile}, zone=hostile):
             listings = ("services", "list", "locks", "queue list", "drain list", "config history /app/")
             for words in (*listings, "config get /app/", f"config diff /app/ {first}", f"unlock {hostile}"):
                 shown = "".join(cli(*words.split(" "))[1:])
                 assert r"x\x1b]0;" in shown, words
                 assert shown.replace("\n", "").isprintable() is True, words
+
         assert cli("config", "get", "/app/", "field")[1] == hostile + "\n"
         assert cli("get", "/app/field", "--print-value-only")[1] == hostile + "\n"

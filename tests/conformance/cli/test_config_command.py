@@ -38,13 +38,17 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
     assert code == 0
     assert text.splitlines()[:2] == ["changed db/host", "changed level"]
     first = int(text.split()[-1])
+
+    # A direct write, which has no author.
     client.put("/app/level", "5")
     code, text, _ = run("set", "/app", "--unset", "db/host", "level=6")
     assert code == 0
     assert text.splitlines()[:-1] == ["deleted db/host", "changed level"]
     assert client.config("/app/").history()[0].author == "me"
+
     assert run("get", "/app/") == (0, "level=6\n", "")
     assert run("get", "/app/", "level") == (0, "6\n", "")
+
     code, text, _ = run("history", "/app/")
     rows = [line.split() for line in text.splitlines()]
     assert [row[0] for row in rows[1:]] == [str(first), str(first + 1), str(first + 2)]
@@ -52,15 +56,18 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
     assert rows[2][1:3] == ["unknown", "(others)"]
     code, text, _ = run("history", "/app/", "-w", "json")
     assert [entry["fields"].get("level") for entry in json.loads(text)["history"]] == ["debug", "5", "6"]
+
     assert run("diff", "/app/", str(first), str(first + 1)) == (0, "-level=debug\n+level=5\n", "")
     code, text, _ = run("diff", "/app/", str(first), "-w", "json")
     assert json.loads(text)["differences"] == [
         {"field": "db/host", "before": "a=b", "after": None},
         {"field": "level", "before": "debug", "after": "6"},
     ]
+
     code, text, _ = run("rollback", "/app/", str(first), "-w", "json")
     assert code == 0
     assert json.loads(text)["changed"] == ["db/host", "level"]
+
     code, text, _ = run("get", "/app/", "-w", "json")
     assert json.loads(text)["fields"] == {"db/host": "a=b", "level": "debug"}
     assert json.loads(run("get", "/app/", "level", "-w", "json")[1])["fields"] == {"level": "debug"}
@@ -69,8 +76,10 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
 def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> None:
     run("set", "/app/", 'limits={"a": 1}', "text=5", "empty=")
     assert [item.value for item in client.range("/app/", prefix=True).items] == [b"", b'{"a": 1}', b"5"]
+
     client.put("/app/bytes", b"\xff")
     assert run("get", "/app/", "bytes") == (0, "\\xff\n", "")
+
     code, _, err = run("set", "/app/", "text=6")
     assert code == 1
     assert "not UTF-8" in err
@@ -122,27 +131,34 @@ class NewModel(pydantic.BaseModel):
 
 
 def published(client: coord.Client) -> tuple[int, ...]:
+    """Return the number of status reports and of schemas that running processes have published."""
     return tuple(client.range(f"coord/config-{kind}/", prefix=True).count for kind in ("status", "schemas"))
 
 
 def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client, tmp_path: Path) -> None:
+    # Before any process runs, nothing validates the value.
     unchecked = run("set", "/app/", "workers=32")[1].split()[-1]
     run("set", "/app/", "workers=8")
     (file := tmp_path / "app.toml").write_text("workers = 32")
+
     with client.config("/app/", NewModel, author="new-1"):
         with client.config("/app/", OldModel, author="old-1"), client.config("/app/", OldModel, author="old-2"):
             until(lambda: published(client) == (3, 2), "the processes have reported")
+
+            # The old version allows at most 16 workers.
             for command, argument in (("set", "workers=32"), ("apply", str(file)), ("rollback", unchecked)):
                 code, _, err = run(command, "/app/", argument)
                 assert code == 1
                 assert "workers: Input should be less than or equal to 16 (for old-1, old-2)" in err
             assert run("get", "/app/")[1] == "workers=8\n"
+
             assert run("set", "/app/", "region=eu")[::2] == (0, "")
             assert run("set", "/app/", "wokers=1")[::2] == (
                 0,
                 "coord config: warning: no running process has a field wokers\n",
             )
             assert run("set", "/app/", "workers=32", "--force")[0] == 0
+
         until(lambda: published(client) == (1, 1), "the old version has stopped")
         assert run("set", "/app/", "workers=64")[::2] == (0, "")
 
@@ -154,6 +170,7 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
         assert run("set", "/app/", "wokers=5", "--wait", "--force")[::2] == (0, no_effect)
         err = run("set", "/app/", "wokers=6", "workers=6", "--wait")[2]
         assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in err
+
     code, _, err = run("set", "app", "workers=5")
     assert code == 0
     assert "app/ is a new prefix" in err
@@ -163,6 +180,7 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
 def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, client: coord.Client) -> None:
     change = client.config("/app/").update_stored({"workers": "5"})
     client.put("unrelated", "")
+
     with client.config("/app/", NewModel, author="late") as late:
         until(lambda: late.status().processes, "the process has reported")
         assert run("status", "/app/")[1].split()[-3:] == ["late", str(change.revision), "applied"]
@@ -172,6 +190,7 @@ def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) ->
     file = tmp_path / "app.yaml"
     with client.config("/app/", OldModel, author="old") as config:
         until(lambda: published(client) == (1, 1), "the process has reported")
+
         for text, status, says in (("workers: 5", 0, "applied by 1 of 1"), ("token: hunter2", 1, "rejected by old")):
             file.write_text(text)
             code, _, err = run("apply", "/app/", str(file), "--wait")
@@ -187,24 +206,27 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
         client.config("/app/", report=False),
     ):
         until(lambda: published(client) == (2, 2), "the processes have reported")
+
         assert run("set", "/app/", "workers=5", "--wait")[::2] == (
             0,
             "coord config: applied by 2 of 2 running processes\n",
         )
         assert new.current.workers == 5
+
         code, _, err = run("set", "/app/", "token=hunter2", "--wait")
         assert code == 1
         assert "rejected by old: token: invalid value" in err
-        assert [line.split()[0:3:2] for line in run("status", "/app/")[1].splitlines()[1:]] == [
-            ["new", "applied"],
-            ["old", "rejected"],
-        ]
+
+        rows = [line.split() for line in run("status", "/app/")[1].splitlines()[1:]]
+        assert [[row[0], row[2]] for row in rows] == [["new", "applied"], ["old", "rejected"]]
         assert [finding.message for finding in client.doctor() if finding.check == "config"] == [
             "rejected by old: token: invalid value (value_error)"
         ]
         assert new.revision == new.status().revision, "reports do not wake followers"
         report = client.range("coord/config-status/", prefix=True).items[0]
     until(lambda: published(client) == (0, 0), "the processes have stopped")
+
+    # Leave a report behind whose process will never confirm.
     client.put(report.key, report.value)
     code, _, err = run("set", "/app/", "token=other", "--wait", "--wait-timeout", "0")
     assert code == 1
@@ -238,8 +260,11 @@ def test_wait_needs_evidence(
             client.put(reports + key.encode(), json.dumps(asdict(status)))
 
     publish()
+
+    # Each wait between two polls publishes the next reports instead of sleeping.
     monkeypatch.setattr("coord.cli.config_status.Mailbox", lambda: SimpleNamespace(wait=publish))
     code, _, err = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(60 * (len(polls) - 1)))
+
     assert code == bool(problem)
     assert problem in err
     assert ("stored nevertheless" in err) == bool(problem)

@@ -38,6 +38,7 @@ def environment(endpoint: str, prefix: bytes) -> dict[str, str]:
 
 
 def run(environment: dict[str, str], *words: str) -> subprocesses.Subprocess:
+    """Run `coord` as a process, and check that it succeeds."""
     with subprocesses.coord(*words, environment=environment) as command:
         assert command.wait_for_exit(60) == 0, command.text
         return command
@@ -50,6 +51,7 @@ def test_holders_and_tokens_equal_what_killed_processes_logged(
         workers = [stack.enter_context(subprocesses.python(WORKER, environment=environment)) for _ in range(3)]
         for worker in workers:
             worker.wait_for("held", 60)
+
         for victim in random.sample(workers, len(workers)):
             threading.Event().wait(random.uniform(0, 0.3))
             victim.kill()
@@ -72,10 +74,12 @@ def test_the_command_prints_sentences_or_json(client: coord.Client, environment:
         until(client.processes, "the process key")
         locks = run(environment, "locks").stdout.text.splitlines()
         assert f"first on {socket.gethostname()} (pid {os.getpid()})" in locks[-1]
+
     history = run(environment, "history", "--grep", "invoices")
     assert re.search("^The history begins at revision", history.stderr.text, re.M)
     lines = history.stdout.text.splitlines()
     assert lines[1].endswith(f"(pid {os.getpid()}) acquired invoices\\x1b [fencing token {guard.fence}]")
+
     document = json.loads(run(environment, "history", "scheduler", "-w", "json").stdout.text)
     assert [event["action"] for event in document["events"]] == ["requested", "acquired", "released"]
 
@@ -98,6 +102,7 @@ def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: d
         with client.lock("invoices"):
             pass
         command.wait_for("released", 60)
+
     dated = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d \S+"
     expected = rf"{dated}  .* released invoices$" if client.history().has_times else rf" - .* \[arrived {dated}\]$"
     assert re.search(expected, command.stdout.text.splitlines()[-1])

@@ -14,6 +14,7 @@ def test_a_value_that_is_no_text(server: ServerProcess, prefix: bytes) -> None:
     with pytest.raises(SystemExit) as ended:
         main(("--endpoints", server.endpoint, "put", key, "\udcff\udcfe"))  # how Python represents such bytes in argv
     assert not ended.value.code
+
     with coord.connect(server.endpoint) as client:
         found = client.get(key)
     assert found is not None

@@ -11,6 +11,7 @@ from coord.types import Access
 
 @pytest.fixture
 def root(fresh_server) -> Iterator[coord.Client]:
+    """A client of the user "root", on a server where the user "ana" may use only queues."""
     with coord.connect(fresh_server().endpoint, user="root", password="secret") as client:
         for user in ("root", "ana"):
             client.auth.add_user(user, "secret")
@@ -22,6 +23,7 @@ def root(fresh_server) -> Iterator[coord.Client]:
 
 
 def records(client: coord.Client) -> list[dict[str, object]]:
+    """Return the recorded actions, oldest first."""
     items = client.range("coord/actions/", prefix=True).items
     return [json.loads(item.value) for item in sorted(items, key=lambda item: item.mod_revision)]
 
@@ -29,16 +31,21 @@ def records(client: coord.Client) -> list[dict[str, object]]:
 def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client) -> None:
     root.config("/app/", author="ana").update_stored({"level": "1"})
     assert root.config("/app/").history()[-1].author == "root (ana)"
+
     assert root.drains("web").add("a:1", reason="update").by.startswith("root (")
     root.drains("web").remove("a:1")
     root.periodic_job("backup").run_now()
     root.queue("mail").pause()
+
     lease = root.lease.grant(60).id
     fence = root.put(f"invoices/{lease:x}", lease=lease).revision
     root.lease.revoke(lease, record=True)
+
+    # Ana may resume the queue, but not write the record of it.
     with coord.connect(root.endpoints, user="ana", password="secret") as ana:
         ana.queue("mail").resume()
     assert not root.queue("mail").is_paused()
+
     assert [
         (record["user"], record["action"], record["name"], record["target"], record["locks"])
         for record in records(root)

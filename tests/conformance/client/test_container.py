@@ -25,6 +25,7 @@ def test_without_an_engine_the_tests_are_skipped_with_a_reason(tmp_path: Path) -
     (tmp_path / "test_app.py").write_text("def test_app(coord_etcd_client): assert False")
     environment = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/missing.sock"}
     command = [sys.executable, "-m", "pytest", "-rs"]
+
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
     assert "coord_etcd needs a container engine" in done.stdout, done.stdout

@@ -15,6 +15,7 @@ from tests.support.waiting import until
 
 
 def count_keepers() -> int:
+    """Return the number of threads that renew leases. Each open client has at most one."""
     return [thread.name for thread in threading.enumerate()].count("coord-keeper")
 
 
@@ -56,8 +57,10 @@ def test_a_held_lock_keeps_the_client_of_a_finished_loop_open(
     owner, held = asyncio.run(take())
     assert asyncio.run(is_locked())
     held.check()
+
     del held
     gc.collect()
     assert asyncio.run(is_locked()), "a lock stays held without a reference to its guard"
+
     asyncio.run(owner.close())
     until(lambda: not asyncio.run(is_locked()), "closing the client releases the lock")

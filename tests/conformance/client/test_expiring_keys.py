@@ -21,9 +21,11 @@ def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
             gone.put(f"key/{number}", ttl="10m")
         with pytest.raises(UsageError, match="only one of"):
             gone.put("key", ttl=1, keep_lease=True)
+
     leases = Counter(item.lease for item in client.scan("key/"))
     assert leases.total() == MAX_KEYS + 10
     assert 2 <= len(leases) <= 3
+
     for lease, keys in leases.items():
         assert keys <= MAX_KEYS
         assert 600 < client.lease.time_to_live(lease).granted <= 680
@@ -33,8 +35,10 @@ def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
 def test_a_revoked_lease_is_replaced(client: coord.Client) -> None:
     client.put("key", ttl="1h")
     client.counter("logins", period="1d").add()
+
     for item in stored(client):
         if b"!receipts" not in item.key:
             client.lease.revoke(item.lease)
+
     client.put("key", ttl="1h")
     assert client.counter("other", period="1d").add() == 1

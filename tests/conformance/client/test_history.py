@@ -41,6 +41,7 @@ def named_lease(client: coord.Client) -> int:
 
 
 def collect(parts: Iterator[EventHistory], last: str) -> list[HistoryEvent]:
+    """Read a followed history until an event with the action `last` has arrived."""
     events: list[HistoryEvent] = []
 
     def has_arrived() -> bool:
@@ -64,6 +65,7 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
     named_lease(client)
     named_lease(other)
     began = time.time()
+
     with client.lock("invoices") as first, client.lock("invoices/eu"):
         waiter = in_thread(other.lock("invoices").acquire)
         until(lambda: len(client.lock("invoices").contenders()) == 2, "the waiter")
@@ -78,6 +80,8 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
         (THIS_PROCESS, first.fence),
         (THIS_PROCESS, second.fence),
     ]
+
+    # Only the bundled server records when a revision was written, and why a lease ended.
     request, release = history.events[2:4]
     assert history.has_times == (not server_kind.startswith("etcd"))
     assert (request.clock, release.clock) == (("server", "server") if history.has_times else ("client", ""))
@@ -89,6 +93,7 @@ def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Cli
     lease = named_lease(other)
     other.put(f"invoices/{lease:x}", "", lease=lease)
     client.lease.revoke(lease, record=True)
+
     history = client.history("invoices")
     assert actions(history) == ["requested", "acquired", "broken", "revoke"]
     assert history.events[2].message == f"{THIS_PROCESS} lost invoices: broken by {THIS_PROCESS}"
@@ -100,6 +105,7 @@ def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Cli
     permits = [add_contender(client, "coord/semaphores/b/places", limit=3, permits=wanted) for wanted in (2, 2, 1)]
     for key in (*readers, permits[0]):
         client.delete(key)
+
     history = client.history()
     held = ["requested", "acquired"]
     assert actions(history.select(name="a")) == [*held, *held, "requested", "ended", "ended", "acquired"]
@@ -117,6 +123,7 @@ def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
     named_lease(client)
     with client.election("scheduler").lead("first") as leader:
         leader.proclaim("second")
+
     history = client.history("scheduler")
     assert actions(history) == ["requested", "acquired", "proclaimed", "released"]
     assert history.events[1].message == f"first on {THIS_PROCESS} became the leader of scheduler"
@@ -140,27 +147,32 @@ def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, ot
     guard = client.lock("export").acquire()
     with other.adopt(guard.detach(ttl=60)):
         pass
+
     history = client.history("export")
     assert actions(history) == ["requested", "acquired", "handed_over", "adopted", "released"]
     assert [tenure.fence for tenure in history.tenures()] == [guard.fence] * 2
 
 
 def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Client, other: coord.Client) -> None:
+    """The password "hunter2" is stored everywhere, and may appear only in the details of the two failures."""
     named_lease(other)
     other.register("orders", "amqp://shop:hunter2@127.0.0.1:1", metadata={"token": "hunter2"}).open()
     client.drains("orders").add(reason="upgrade")
     other.lease.revoke(other.session().lease)
     other.close()
+
     change = client.config("/app/", author="ann").update_stored({"workers": "2", "password": "hunter2"})
     client.put("unrelated", "")
     with client.config("/app/", Settings, author="web"):
         until(lambda: "applied" in actions(client.history("/app")), "the first report")
         client.put("/app/workers", "hunter2")
         until(lambda: "rejected" in actions(client.history("/app")), "the second report")
+
     queue = client.queue("mail", max_attempts=1)
     queue.put("hunter2")
     with pytest.raises(KeyError), queue.take():
         raise KeyError("hunter2")
+
     schedule = client.every("365d", name="cleanup")(lambda: {"": ""}["hunter2"]).start()
     client.periodic_job("cleanup").run_now()
     until(lambda: "failed" in actions(client.history("cleanup")), "the run")
@@ -169,6 +181,7 @@ def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Cl
     history = client.history()
     reported = [(event.kind, event.action, event.message) for event in history.events]
     job = next(event.subject for event in history.events if event.kind == "queue")
+
     for expected in [
         (
             "service",
@@ -184,6 +197,7 @@ def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Cl
         ("job", "started", f"{THIS_PROCESS} started cleanup"),
     ]:
         assert expected in reported
+
     assert actions(client.history("orders"))[:2] == ["registered", "drained"]
     assert [event.action for event in history.events if "hunter2" in event.detail] == ["failed", "failed"]
 
@@ -194,6 +208,7 @@ def test_foreign_values_are_no_error(client: coord.Client) -> None:
     for value in ("[]", "\udcff", r'{"host":"\ud800","client":"a","pid":1e999,"since":1e999}'):
         for key in (*(f"coord/{suffix}" for suffix in (*keys, "queues/a/failures/", "actions/1", "")), f"a/{lease:x}"):
             client.put(key, value.encode(errors="surrogateescape"), lease=lease)
+
     assert "\n".join(event.message for event in client.history().events).encode()
 
 
@@ -202,10 +217,12 @@ def test_a_limited_history_begins_with_the_current_holder_and_waiters(client: co
     _ = add_contender(client, "invoices")
     joined = client.put("other", "").header.revision
     last = client.delete(holder).header.revision
+
     progress: list[tuple[int, int]] = []
     history = client.history(
         "invoices", max_revisions=last - joined, on_progress=lambda done, total: progress.append((done, total))
     )
+
     assert history.begins == "limit"
     assert progress[-1] == (last - joined, last - joined)
     assert actions(history) == ["holding", "waiting", "ended", "acquired"]
@@ -262,10 +279,12 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             before = client.history("invoices")
             add_contender(client, "invoices")
             client.compact(compacted := client.delete(first).header.revision)
+
             history = client.history("invoices", max_revisions=None)
             assert history.begins == "compaction"
             assert history.first_revision == compacted + 1
             assert actions(history) == ["holding"]
+
             resumed = before.extended(next(client.follow_history("invoices", after=before.revision)))
             assert actions(resumed) == ["requested", "acquired", "gap", "holding"]
             assert [tenure.ended and tenure.ended.action for tenure in resumed.tenures()] == ["gap", None]
@@ -282,10 +301,12 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             with shop.lock("orders"):
                 pass
             assert [event.action for event in collect(parts, "ended")] == ["requested", "acquired", "ended"]
+
             history = shop.history("orders")
             assert history.complete is False
             assert actions(history)[-1] == "ended"
             assert shop.processes() == {}
+
             for name in (None, "invoices"):
                 with pytest.raises(PermissionDenied):
                     shop.history(name)

@@ -39,6 +39,7 @@ def call_machine(machine: Machine, kind: str, request: Any) -> Any:
 
 
 def answer_of_machine(machine: Machine, kind: str, request: Any) -> Any:
+    """Return the state machine's comparable response, or the code and message of its refusal."""
     try:
         return comparable(call_machine(machine, kind, request), request)
     except Refused as refused:
@@ -46,6 +47,7 @@ def answer_of_machine(machine: Machine, kind: str, request: Any) -> Any:
 
 
 def answer_of_server(wire: Wire, kind: str, request: Any) -> Any:
+    """Return the server's comparable response, or the code and message of its refusal."""
     try:
         return comparable(wire.call(METHODS[kind], request), request)
     except grpc.RpcError as error:
@@ -55,13 +57,16 @@ def answer_of_server(wire: Wire, kind: str, request: Any) -> Any:
 def comparable(response: Any, request: Any) -> Any:
     """Return the response without the fields that differ between servers."""
     response.header.cluster_id = response.header.member_id = response.header.raft_term = 0
+
     if isinstance(response, rpc_pb2.LeaseTimeToLiveResponse):
         response.TTL = min(response.TTL, 0)
         listed = sorted(response.keys)
         del response.keys[:]
         response.keys.extend(listed)
+
     if isinstance(response, rpc_pb2.HashKVResponse):
         response.hash_revision = 0  # from 3.6 on
+
     if isinstance(response, rpc_pb2.RangeResponse) and request.sort_target:
         return ties_removed(response, request)
     return response

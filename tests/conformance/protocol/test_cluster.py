@@ -33,10 +33,12 @@ def test_name_is_a_flag(fresh):
 def test_ids_of_a_server_that_lost_its_data(fresh, expected):
     wire = fresh()
     before = wire.status().header
+
     wire.server.kill()
     wire.server.lose_data()
     with contextlib.closing(Wire(wire.server.start())) as again:
         after = again.status().header
+
     kept = {after.member_id == before.member_id, after.cluster_id == before.cluster_id}
     assert kept == {expected("ids after losing the data") == "same"}
 

@@ -12,12 +12,15 @@ def test_fresh_store_begins_at_revision_one(fresh):
 
 def test_compact_of_a_fresh_store(fresh):
     wire = fresh()
+
     wire.compact(0)
     with refused(COMPACTED):
         wire.compact(0)
+
     wire.compact(1)
     with refused(COMPACTED):
         wire.compact(1)
+
     with refused(FUTURE):
         wire.compact(2)
 
@@ -80,11 +83,13 @@ def test_deleted_keys_stay_deleted(compacting, prefix):
 
 
 def test_a_key_that_is_recreated_before_and_after_the_compacted_revision(compacting, prefix):
+    """The key is created and deleted before the compacted revision, and again after it."""
     compacting.put(prefix, b"first")
     compacting.delete(prefix)
     at = compacting.put(prefix, b"second").header.revision
     compacting.delete(prefix)
     compacting.put(prefix, b"third")
+
     compacting.compact(at, physical=True)
     assert compacting.get(prefix, revision=at).value == b"second"
     assert compacting.range(prefix, revision=at + 1).count == 0
@@ -95,6 +100,7 @@ def test_lease_of_a_key_survives(compacting, prefix):
     lease = compacting.grant(600).ID
     compacting.put(prefix, lease=lease)
     compacting.put(prefix + b"x")
+
     compacting.compact(compacting.revision(), physical=True)
     assert list(compacting.time_to_live(lease, keys=True).keys) == [prefix]
     compacting.revoke(lease)
@@ -106,6 +112,7 @@ def test_prefix_at_the_compacted_revision(compacting, prefix):
         compacting.put(prefix + name)
     at = compacting.delete(prefix + b"b").header.revision
     compacting.delete(prefix + b"c")
+
     compacting.compact(at, physical=True)
     assert keys(compacting.range(prefix, end_of(prefix), revision=at).kvs) == [prefix + b"a", prefix + b"c"]
 
@@ -116,6 +123,7 @@ def test_revision_and_compaction_survive_a_restart(fresh):
     wire.put(b"k", b"2")
     last = wire.delete(b"k").header.revision
     wire.compact(last, physical=True)
+
     wire.server.restart()
     assert wire.revision() == last  # even though only a compacted tombstone had that revision
     with refused(COMPACTED):

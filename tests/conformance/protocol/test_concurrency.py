@@ -12,8 +12,10 @@ def test_watchers_see_concurrent_puts_in_one_order(wire, prefix):
     streams = [wire.watch() for _ in range(3)]
     for stream in streams:
         stream.create(prefix, end_of(prefix))
+
     with ThreadPoolExecutor(8) as pool:
         written = sorted(pool.map(lambda number: wire.put(prefix + b"%d" % (number % 5)).header.revision, range(200)))
+
     for stream in streams:
         assert [event.kv.mod_revision for event in stream.events(200)] == written
 
@@ -29,6 +31,7 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
 
     writer = threading.Thread(target=write)
     writer.start()
+
     watchers = []
     try:
         for _ in range(10):
@@ -38,6 +41,7 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
     finally:
         stop.set()
         writer.join()
+
     assert len(written) > 1
     for stream, events in watchers:
         while len(events) < len(written):
@@ -71,6 +75,7 @@ def test_transfers_keep_the_sum(wire, prefix):
         list(pool.map(transfer, range(40)))
     stop.set()
     reader.join()
+
     assert sums == {200}
     assert [kv.value for kv in wire.range(prefix, end_of(prefix)).kvs] == [b"60", b"140"]
 
@@ -94,5 +99,6 @@ def test_revoke_against_put_leaves_no_key_behind(wire, prefix):
         barrier.wait()
         wire.revoke(lease)
         putting.join()
+
     assert wire.range(prefix, end_of(prefix)).count == 0
     assert refusals <= {"etcdserver: requested lease not found"}

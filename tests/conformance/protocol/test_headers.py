@@ -21,6 +21,7 @@ def test_header_is_complete(wire, call):
     before = wire.revision()
     header = wire.call(*UNARY[call]).header
     status = wire.status()
+
     assert header.cluster_id == status.header.cluster_id
     assert header.member_id == status.header.member_id
     assert header.cluster_id != header.member_id != 0
@@ -32,6 +33,7 @@ def test_header_of_the_member_list_has_no_revision(wire, prefix):
     wire.put(prefix)
     header = wire.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest()).header
     expected = wire.status().header
+
     assert header.cluster_id == expected.cluster_id
     assert header.member_id == expected.member_id
     assert header.raft_term == expected.raft_term
@@ -45,9 +47,11 @@ def test_term_of_a_new_server_is_two(fresh):
 def test_restart_raises_the_term_and_keeps_the_rest(fresh):
     wire = fresh()
     before = wire.put(b"k", b"v").header
+
     wire.server.restart()
     response = wire.range(b"k")
     after = response.header
+
     assert after.cluster_id == before.cluster_id
     assert after.member_id == before.member_id
     assert after.revision == before.revision
@@ -60,8 +64,10 @@ def test_acknowledged_writes_survive_a_kill(fresh):
     lease = wire.grant(600).ID
     written = [wire.put(b"k%d" % (number % 10), b"%d" % number, lease=lease).header.revision for number in range(100)]
     wire.delete(b"k3")
+
     wire.server.kill()
     wire.server.start()
+
     assert wire.revision() == written[-1] + 1
     found = {kv.key: kv.value for kv in wire.range(b"\0", b"\0").kvs}
     assert found == {b"k%d" % number: b"%d" % (90 + number) for number in range(10) if number != 3}

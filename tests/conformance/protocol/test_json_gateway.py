@@ -45,10 +45,12 @@ CHANGED = {**KV, "mod_revision": "3", "version": "2"}
 
 
 def at(revision: int, **fields: Any) -> dict[str, Any]:
+    """Return an expected response with this revision in its header."""
     return {"header": {"revision": str(revision)}, **fields}
 
 
 def refused(code: int, message: Any = ANY) -> dict[str, Any]:
+    """Return an expected error with this gRPC code."""
     return {"code": code, "message": message}
 
 
@@ -166,12 +168,14 @@ def read(response: http.client.HTTPResponse) -> Any:
 
 
 def same(answer: Any, expected: Any) -> bool:
+    """Return whether a response equals the expected one, in which `ANY` matches every value."""
     if isinstance(expected, dict) and isinstance(answer, dict):
         return answer.keys() == expected.keys() and all(same(answer[key], expected[key]) for key in expected)
     return expected is ANY or answer == expected
 
 
 def check(server: Http, transcript: tuple[Case, ...]) -> None:
+    """Send each request, and compare its response."""
     for case in transcript:
         response = server.send(case.path, case.body)
         answer = read(response)
@@ -211,6 +215,7 @@ def test_pages(server, expected):
         assert served == expected("http: /livez and /readyz")
         if served == "served":
             check(gateway, PAGES)
+
         assert gateway.status("/debug/vars") == 200
         assert b'"etcdcluster":"3.' in gateway.send("/version").read()
 
@@ -218,6 +223,7 @@ def test_pages(server, expected):
 def test_pages_say_why_the_server_is_unhealthy(newest_rules, gateway):
     for alarm in ("NOSPACE", "CORRUPT"):
         assert gateway.status("/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": 1, "alarm": alarm}) == 200
+
     check(
         gateway,
         (
@@ -242,8 +248,10 @@ def test_metrics(gateway):
     for value in (BAR, BAR, FOO):
         gateway.status("/v3/kv/put", {"key": value, "value": BAR})
     gateway.status("/v3/kv/deleterange", {"key": FOO})
+
     page = gateway.send("/metrics").read().decode()
     found = dict(line.rsplit(maxsplit=1) for line in page.splitlines())
+
     names = "etcd_mvcc_put_total", "etcd_mvcc_delete_total", "etcd_debugging_mvcc_keys_total"
     assert [found[name] for name in names] == ["3", "1", "1"]
     assert found["etcd_server_has_leader"] == found["etcd_server_leader_changes_seen_total"] == "1"
@@ -266,6 +274,7 @@ def test_users(fresh_server):
                 Case("/v3/auth/authenticate", {**root, "password": "?"}, 400, refused(3)),
             ),
         )
+
         token = json.loads(gateway.send("/v3/auth/authenticate", root).read())["token"]
         assert read(gateway.send("/v3/kv/put", PAIR, Authorization=token)) == at(2)
 
@@ -289,6 +298,7 @@ def test_anonymous_callers_cannot_have_large_requests_converted():
             client.auth.add_user("root", "secret")
             client.auth.grant_role("root", "root")
             client.auth.enable()
+
         for path in ("kv/txn", "lock/lock", "watch", "lease/keepalive", "election/observe", "auth/authenticate"):
             with connected(server.target) as gateway:
                 assert b"user name is empty" in gateway.send(f"/v3/{path}", [0] * 5000).read(), path
@@ -300,11 +310,15 @@ def test_watch_continues_after_the_body(server, prefix):
     with connected(server.target) as watching, connected(server.target) as writing:
         lines = watching.send("/v3/watch", {"create_request": {"key": key}})
         assert json.loads(lines.readline())["result"]["created"] is True
-        for event in ({}, {"type": "DELETE"}):
-            writing.send(*("/v3/kv/deleterange", {"key": key}) if event else ("/v3/kv/put", {"key": key})).read()
+
+        for path, event_type in (
+            ("/v3/kv/put", None),
+            ("/v3/kv/deleterange", "DELETE"),
+        ):  # PUT, the default, is omitted
+            writing.send(path, {"key": key}).read()
             (found,) = json.loads(lines.readline())["result"]["events"]
             assert found["kv"]["key"] == key
-            assert found.get("type") == event.get("type")
+            assert found.get("type") == event_type
 
 
 def test_a_client_that_disconnects_ends_its_watch(server, prefix):
@@ -374,12 +388,15 @@ def test_settings(fresh_server):
             check(gateway, KEYS[:2])
             assert b"grpc_server_handled_total" in metrics.send("/metrics").read()
             assert [metrics.send(path).read()[:4] for path in ("/livez", "/version")] == [b"ok\n", b"404 "]
+
             with pytest.raises((http.client.HTTPException, ConnectionError)):
                 grpc.send("/version")
+
             allowed = gateway.send("/version", Host="good.example:80", Origin=origin)
             assert allowed.status == 200
             assert allowed.getheader("Access-Control-Allow-Origin") == origin
             allowed.read()
+
             stranger = gateway.send("/version", Host="localhost")
             assert stranger.status == 421
             assert b"the Host header was unrecognized" in stranger.read()
@@ -390,6 +407,7 @@ def test_bad_clients_do_not_affect_others(server):
     begin = b"POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n"
     host, _, port = server.target.partition(":")
     with connected(server.target) as other, ExitStack() as stack:
+        # 100 connections, each of which stops in the middle of a request.
         for sent in [begin[:40], begin, begin + b'{"compare":[' + b"{}," * 9000, b"\0" * 1000] * 25:
             client = stack.enter_context(socket.create_connection((host, int(port))))
             client.sendall(sent)
@@ -404,6 +422,7 @@ def test_tls(server_kind, tmp_path):
     with make_server(server_kind, flags=[f"--cert-file={cert}", f"--key-file={key}"], probe=False) as server:
         server.endpoint = server.endpoint.replace("http:", "https:")
         server.start()
+
         curl = [
             "curl",
             "-sS",
@@ -415,9 +434,11 @@ def test_tls(server_kind, tmp_path):
             "-d",
             json.dumps(PAIR),
         ]
+
         for version in ("--http1.1", "--http2"):
             answer = subprocess.run([*curl, version, f"{server.endpoint}/v3/kv/put"], capture_output=True, check=True)
             assert json.loads(answer.stdout)["header"]["revision"]
+
         words = [
             etcdctl(),
             f"--endpoints={server.endpoint}",

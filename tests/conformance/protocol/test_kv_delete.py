@@ -68,6 +68,7 @@ def test_open_end_deletes_all_keys_from_there(fresh):
     fill(wire, b"", [b"a", b"b", b"\xff"])
     assert wire.delete(b"b", b"\0").deleted == 2
     assert keys(wire.range(b"\0", b"\0").kvs) == [b"a"]
+
     wire.put(b"z")
     assert wire.delete(b"\0", b"\0").deleted == 2
     assert wire.range(b"\0", b"\0").count == 0
@@ -84,6 +85,7 @@ def test_delete_detaches_from_the_lease(wire, prefix, lease):
     wire.put(prefix, lease=attached)
     wire.delete(prefix)
     assert list(wire.time_to_live(attached, keys=True).keys) == []
+
     wire.put(prefix, b"new")
     wire.revoke(attached)
     assert wire.get(prefix).value == b"new"
@@ -96,11 +98,15 @@ def test_a_long_deletion_is_one_revision_for_readers_and_watchers(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, end_of(prefix))
     before = wire.revision()
+
     response = wire.delete(prefix, end_of(prefix))
     assert response.deleted == 3000
     assert response.header.revision == before + 1
+
     assert wire.range(prefix, end_of(prefix)).count == 0
     assert wire.range(prefix, end_of(prefix), revision=before, count_only=True).count == 3000
+
+    # A key that is created again starts at version 1, and its event follows all the deletions.
     again = wire.put(names[7], b"again").header.revision
     assert wire.get(names[7]).version == 1
     events = stream.events(3001)

@@ -40,6 +40,7 @@ def test_recreated_key_starts_again_at_version_one(wire, prefix):
     wire.put(prefix)
     wire.put(prefix)
     wire.delete(prefix)
+
     revision = wire.put(prefix).header.revision
     kv = wire.get(prefix)
     assert kv.create_revision == revision
@@ -93,6 +94,7 @@ def test_previous_value_is_absent_unless_asked(wire, prefix):
 def test_ignore_value_still_sets_the_lease(wire, prefix, lease):
     wire.put(prefix, b"kept")
     attached = lease()
+
     wire.put(prefix, lease=attached, ignore_value=True)
     kv = wire.get(prefix)
     assert kv.value == b"kept"
@@ -102,6 +104,7 @@ def test_ignore_value_still_sets_the_lease(wire, prefix, lease):
 def test_ignore_lease_keeps_the_lease(wire, prefix, lease):
     attached = lease()
     wire.put(prefix, b"old", lease=attached)
+
     wire.put(prefix, b"new", ignore_lease=True)
     kv = wire.get(prefix)
     assert kv.value == b"new"
@@ -159,9 +162,11 @@ def test_unknown_lease_is_refused_before_the_missing_key(wire, prefix):
 def test_put_without_lease_detaches(wire, prefix, lease):
     attached = lease()
     wire.put(prefix, b"v", lease=attached)
+
     wire.put(prefix, b"w")
     assert wire.get(prefix).lease == 0
     assert list(wire.time_to_live(attached, keys=True).keys) == []
+
     wire.revoke(attached)
     assert wire.get(prefix).value == b"w"
 
@@ -170,6 +175,7 @@ def test_put_with_another_lease_moves_the_key(wire, prefix, lease):
     first = lease()
     second = lease()
     wire.put(prefix, b"v", lease=first)
+
     wire.put(prefix, b"w", lease=second)
     assert list(wire.time_to_live(first, keys=True).keys) == []
     assert list(wire.time_to_live(second, keys=True).keys) == [prefix]

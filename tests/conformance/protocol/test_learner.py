@@ -34,10 +34,12 @@ def learner(server_kind: str, voter: ServerProcess) -> Iterator[Wire]:
         leader = Wire(voter)
         leader.call(methods.KV_PUT, rpc_pb2.PutRequest(key=b"there", value=b"x"))
         leader.call(methods.MEMBER_ADD, rpc_pb2.MemberAddRequest(peerURLs=[server.peer_url], isLearner=True))
+
         both = f"--initial-cluster=default={voter.peer_url},new={server.peer_url}"
         server.start(flags=["--name=new", both, "--initial-cluster-state=existing"], wait=False)
         wire = Wire(server)
         until(lambda: _has_key(wire), "the learner to have the key")
+
         yield wire
         wire.close()
         leader.close()
@@ -65,10 +67,10 @@ def test_it_serves_serializable_reads(learner: Wire) -> None:
 
 
 def test_it_refuses_everything_else(learner: Wire, expected: Callable[[str], Any]) -> None:
-    served = set(methods.METHODS.values()) - {
-        methods.METHODS[path] for path in expected("methods: not served") if path in methods.METHODS
-    }
+    not_served = {methods.METHODS[path] for path in expected("methods: not served") if path in methods.METHODS}
+    served = set(methods.METHODS.values()) - not_served
     others = {method for method in served if method not in (methods.STATUS, methods.SNAPSHOT)} | {HEALTH}
+
     answers = {method.path: _status_of(learner, method) for method in others}
     assert answers == {method.path: (grpc.StatusCode[expected("learner: refusal")], TEXT) for method in others}
 
@@ -87,6 +89,7 @@ def _status_of(wire: Wire, method: Method) -> tuple[grpc.StatusCode, str]:
         call = wire.channel.unary_stream(method.path)(b"", timeout=10)
     else:
         call = wire.channel.stream_stream(method.path)(iter([b""]), timeout=10)
+
     if method.kind is not Kind.UNARY:
         try:
             for _ in call:

@@ -88,6 +88,7 @@ def test_revoke_deletes_the_attached_keys_in_one_revision(wire, prefix):
     for name in (b"a", b"b", b"c"):
         wire.put(prefix + name, lease=lease_id)
     before = wire.put(prefix + b"stays").header.revision
+
     assert wire.revoke(lease_id).header.revision == before + 1
     assert [kv.key for kv in wire.range(prefix, end_of(prefix)).kvs] == [prefix + b"stays"]
 
@@ -127,6 +128,7 @@ def test_leases_are_listed(wire, lease):
     first = lease()
     second = lease()
     assert {first, second} <= set(wire.leases())
+
     wire.revoke(first)
     assert first not in wire.leases()
     assert second in wire.leases()
@@ -135,6 +137,7 @@ def test_leases_are_listed(wire, lease):
 def test_keep_alive_answers_with_the_granted_ttl(wire, prefix, lease):
     lease_id = lease(600)
     revision = wire.put(prefix).header.revision
+
     response = renew(wire.stream(methods.LEASE_KEEP_ALIVE), lease_id)
     assert lease_id == response.ID
     assert response.TTL == 600
@@ -145,9 +148,11 @@ def test_keep_alive_answers_each_request(wire, lease):
     first = lease(600)
     second = lease(300)
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
+
     for lease_id in (first, second, first):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
     answers = [stream.receive() for _ in range(3)]
+
     assert [(answer.ID, answer.TTL) for answer in answers] == [(first, 600), (second, 300), (first, 600)]
 
 
@@ -172,6 +177,7 @@ def test_lease_of_a_thousand_keys(wire, prefix):
     for start in range(0, 1000, 100):
         wire.txn(success=[op_put(prefix + b"%04d" % (start + step), lease=lease_id) for step in range(100)])
     before = wire.revision()
+
     assert len(wire.time_to_live(lease_id, keys=True).keys) == 1000
     assert wire.revoke(lease_id).header.revision == before + 1
     assert wire.range(prefix, end_of(prefix)).count == 0

@@ -19,10 +19,12 @@ def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
     for name in (b"c", b"a", b"b"):
         wire.put(name, lease=lease)
     revision = wire.put(b"stays").header.revision
+
     stream = wire.watch()
     stream.create(b"a", b"z", start_revision=revision + 1)  # the lease may already have expired
     response = stream.receive()
-    assert [(event.type, event.kv.key) for event in response.events] == [(1, b"a"), (1, b"b"), (1, b"c")]
+
+    assert [(event.type, event.kv.key) for event in response.events] == [(1, b"a"), (1, b"b"), (1, b"c")]  # 1: DELETE
     assert {event.kv.mod_revision for event in response.events} == {revision + 1}
     assert wire.time_to_live(lease).TTL == -1
     assert wire.leases() == []
@@ -47,6 +49,7 @@ def test_keep_alive_prolongs(quick, prefix):
     abandoned = quick.grant(1).ID
     quick.put(prefix + b"kept", lease=kept)
     quick.put(prefix + b"left", lease=abandoned)
+
     stream = quick.stream(methods.LEASE_KEEP_ALIVE)
     stop = threading.Event()
 
@@ -56,12 +59,14 @@ def test_keep_alive_prolongs(quick, prefix):
 
     renewing = threading.Thread(target=renew)
     renewing.start()
+
     try:
         until(lambda: quick.range(prefix + b"left").count == 0, "expiry of the lease that nobody renews")
         assert quick.range(prefix + b"kept").count == 1
     finally:
         stop.set()
         renewing.join()
+
     until(lambda: quick.range(prefix + b"kept").count == 0, "expiry after the renewals ended")
 
 
@@ -80,6 +85,7 @@ def test_put_does_not_prolong(quick, prefix):
 def test_time_to_live_falls_and_keep_alive_lifts_it(quick):
     lease = quick.grant(10).ID
     until(lambda: quick.time_to_live(lease).TTL <= 7, "a time to live of 7")
+
     stream = quick.stream(methods.LEASE_KEEP_ALIVE)
     stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
     assert stream.receive().TTL == 10
@@ -93,11 +99,13 @@ def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
     wire.put(b"a", lease=lease)
     wire.put(b"b", lease=lease)
     until(lambda: wire.time_to_live(lease).TTL <= 97, "some of the time to pass")
+
     wire.server.restart()
     response = wire.time_to_live(lease, keys=True)
     assert response.TTL >= 98
     assert response.grantedTTL == 100
     assert sorted(response.keys) == [b"a", b"b"]
+
     revision = wire.revision()
     assert wire.revoke(lease).header.revision == revision + 1
     assert wire.range(b"\0", b"\0").count == 0

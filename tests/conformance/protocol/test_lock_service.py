@@ -32,10 +32,12 @@ def campaign(wire, name, lease, value):
 
 
 def contenders(wire, name):
+    """Return the keys of the holder and the waiters, in order of arrival."""
     return keys(wire.range(name + b"/", end_of(name + b"/"), sort_target=2).kvs)
 
 
 def refused_as_unknown(call, text):
+    """Assert that the call fails with the code UNKNOWN and this message."""
     with pytest.raises(grpc.RpcError) as caught:
         call()
     assert caught.value.code() == grpc.StatusCode.UNKNOWN
@@ -46,18 +48,22 @@ def test_lock_passes_from_one_lease_to_the_next(wire, prefix, lease):
     first = lease()
     second = lease()
     third = lease()
+
     held = lock(wire, prefix, first).result()
     assert held.key == b"%b/%x" % (prefix, first)
     assert held.header.revision == wire.get(held.key).create_revision
     assert lock(wire, prefix, first).result().key == held.key, "the same lease holds it already"
+
     waiting = lock(wire, prefix, second)
     until(lambda: len(contenders(wire, prefix)) == 2, "the second one waits")
     last = lock(wire, prefix, third)
     until(lambda: len(contenders(wire, prefix)) == 3, "the third one waits")
     assert not waiting.call.done()
+
     unlock(wire, held.key)
     assert waiting.result().key == b"%b/%x" % (prefix, second)
     assert not last.call.done()
+
     wire.revoke(second)
     assert last.result().key == b"%b/%x" % (prefix, third)
 
@@ -83,8 +89,10 @@ def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
     waiter = lease()
     waiting = lock(wire, prefix, waiter)
     until(lambda: len(contenders(wire, prefix)) == 2, "it waits")
+
     wire.revoke(waiter)
     unlock(wire, holder.key)
+
     if expected("lock: lease ends while waiting") == "acquired":
         assert waiting.result().key
         return
@@ -109,11 +117,13 @@ def test_errors_have_no_code(wire, prefix):
 def test_election(wire, prefix, lease):
     first = lease()
     second = lease()
+
     won = campaign(wire, prefix, first, b"a").result().leader
     assert won.name == prefix
     assert won.key == b"%b/%x" % (prefix, first)
     assert won.lease == first
     assert won.rev == wire.get(won.key).create_revision
+
     next_one = campaign(wire, prefix, second, b"b")
     until(lambda: len(contenders(wire, prefix)) == 2, "the second candidate waits")
 
@@ -122,6 +132,8 @@ def test_election(wire, prefix, lease):
     )(election_pb2.LeaderRequest(name=prefix), timeout=60)
     values = (response.kv.value for response in observed)
     assert next(values) == b"a"
+
+    # The leader changes its value, by a proclamation or by campaigning again.
     wire.call(methods.PROCLAIM, election_pb2.ProclaimRequest(leader=won, value=b"a2"))
     assert next(values) == b"a2"
     assert campaign(wire, prefix, first, b"a3").result().leader == won
@@ -132,6 +144,7 @@ def test_election(wire, prefix, lease):
     assert next_one.result().leader.lease == second
     assert next(values) == b"b"
     observed.cancel()
+
     refused_as_unknown(
         lambda: wire.call(methods.PROCLAIM, election_pb2.ProclaimRequest(leader=won, value=b"x")),
         "election: not leader",

@@ -57,6 +57,7 @@ def test_alarm_is_activated_listed_and_deactivated(fresh):
     member = wire.status().header.member_id
     assert alarms(wire.alarm(ACTIVATE, member, NOSPACE)) == [(member, NOSPACE)]
     assert alarms(wire.alarm(ACTIVATE, member, NOSPACE)) == [(member, NOSPACE)]
+
     assert alarms(wire.alarm(GET)) == [(member, NOSPACE)]
     assert alarms(wire.alarm(DEACTIVATE, member, NOSPACE)) == [(member, NOSPACE)]
     assert alarms(wire.alarm(GET)) == []
@@ -83,6 +84,7 @@ def test_deactivation_must_match_member_and_type(fresh):
 def test_alarm_survives_a_restart(fresh):
     wire = fresh()
     member = wire.status().header.member_id
+
     wire.alarm(ACTIVATE, member, NOSPACE)
     wire.server.restart()
     assert alarms(wire.alarm(GET)) == [(member, NOSPACE)]
@@ -108,7 +110,7 @@ def test_status_names_the_alarm(fresh):
 def test_status_names_an_alarm_of_an_unknown_type_by_its_number(fresh):
     """Any client may raise an alarm, and it persists. Status must keep working afterwards."""
     wire = fresh()
-    assert alarms(wire.alarm(ACTIVATE, 5, 9)) == [(5, 9)]
+    assert alarms(wire.alarm(ACTIVATE, 5, 9)) == [(5, 9)]  # member 5, type 9
     assert [error.split() for error in wire.status().errors] == [["memberID:5", "alarm:9"]]
     assert alarms(wire.alarm(DEACTIVATE, 5, 9)) == [(5, 9)]
     assert not wire.status().errors
@@ -158,6 +160,7 @@ def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
     wire = fresh()
     wire.put(b"k", b"v")
     wire.alarm(ACTIVATE, wire.status().header.member_id, CORRUPTION)
+
     for write in (
         lambda: wire.put(b"k"),
         lambda: wire.delete(b"k"),
@@ -168,6 +171,7 @@ def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
     ):
         with refused(CORRUPT):
             write()
+
     assert wire.get(b"k").value == b"v"
     assert wire.txn(success=[op_range(b"k")]).succeeded
 
@@ -175,10 +179,12 @@ def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
 def test_exceeded_quota_raises_the_alarm(fresh):
     wire = fresh(f"--quota-backend-bytes={16 * 1024 * 1024}")
     member = wire.status().header.member_id
+
     with refused(NO_SPACE):
         for number in range(100):
             wire.put(b"k%d" % number, b"x" * 1_000_000)
     assert alarms(wire.alarm(GET)) == [(member, NOSPACE)]
+
     with refused(NO_SPACE):
         wire.put(b"small", b"v")
     assert wire.get(b"k0").value == b"x" * 1_000_000
@@ -194,10 +200,12 @@ def test_what_was_deleted_and_compacted_leaves_room_under_the_quota(fresh):
     with refused(NO_SPACE):
         for number in range(100):
             wire.put(b"k%d" % number, b"x" * 1_000_000)
+
     wire.delete(b"k", b"l")
     wire.compact(wire.revision(), physical=True)
     defragment(wire)
     until(lambda: wire.status().dbSizeInUse < 4_000_000, "the records are gone from the database")
+
     wire.alarm(DEACTIVATE, wire.status().header.member_id, NOSPACE)
     for number in range(10):
         wire.put(b"k%d" % number, b"x" * 1_000_000)
@@ -213,11 +221,14 @@ def test_negative_quota_is_no_quota(fresh):
 
 def test_snapshot_is_a_database_and_its_hash(wire, prefix):
     wire.put(prefix, b"x" * 100_000)
+
     call = wire.channel.unary_stream(methods.SNAPSHOT.path, None, methods.SNAPSHOT.response.FromString)
     *parts, last = call(b"", timeout=60)
     data = b"".join(part.blob for part in parts)
+
     assert last.blob == hashlib.sha256(data).digest()
     assert b"x" * 100_000 in data
+
     left = len(data)
     for part in parts:
         left -= len(part.blob)
@@ -254,6 +265,7 @@ def test_downgrade_is_checked(newest_rules, wire):
     previous = f"{major}.{int(minor) - 1}"
     assert validate(previous).startswith(f"{major}.{minor}")
     assert validate(f"{previous}.0").startswith(f"{major}.{minor}")
+
     for wrong in (f"{major}.{minor}", "2.0"):
         with refused((grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: invalid downgrade target version")):
             validate(wrong)
@@ -265,6 +277,7 @@ def test_downgrade_can_begin(fresh, expected):
     wire = fresh()
     major, minor, _ = wire.status().version.split(".")
     request = rpc_pb2.DowngradeRequest(action="ENABLE", version=f"{major}.{int(minor) - 1}")
+
     try:
         wire.call(methods.DOWNGRADE, request)
         answer = "accepted"
@@ -280,9 +293,11 @@ def test_defragmentation_frees_space_and_keeps_the_data(fresh):
     wire.compact(wire.revision(), physical=True)  # returns once everything is in the file
     wire.delete(b"k01", b"l")
     wire.compact(wire.revision(), physical=True)
+
     assert wire.status().dbSize > 15_000_000
     defragment(wire)
     assert wire.status().dbSize < 5_000_000
+
     wire.put(b"new", b"v")
     wire.server.crash()
     assert wire.get(b"k00").value == b"x" * 1_000_000

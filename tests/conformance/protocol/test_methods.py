@@ -22,6 +22,7 @@ def status_code(wire, path):
         stream = wire.channel.unary_stream(path)(b"", timeout=timeout)
     else:
         stream = wire.channel.stream_stream(path)(iter([b""]), timeout=0.3)
+
     try:
         next(stream)
         stream.cancel()

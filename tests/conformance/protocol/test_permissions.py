@@ -60,14 +60,17 @@ class AuthServer:
         self.wire = wire
         self.numbers = itertools.count(1)
         self._tokens: dict[str, tuple[float, str]] = {}
+
         for user, role in (("root", "root"), ("owner", "keeper"), ("stranger", "")):
             self.call(methods.USER_ADD, pb.AuthUserAddRequest(name=user, password=user))
             if role:
                 self.call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
                 self.call(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=user, role=role))
+
         for kind, key, end in (("READWRITE", b"m/", b"m0"), ("READ", b"one", b""), ("WRITE", b"write", b"")):
             permission = auth_pb2.Permission(permType=kind, key=key, range_end=end)
             self.call(methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="keeper", perm=permission))
+
         self.enable()
         self.expired = self._wait_until_expired()
 
@@ -97,10 +100,12 @@ class AuthServer:
         pytest.fail("tokens do not expire")
 
     def metadata(self, caller: str) -> tuple[tuple[str, str], ...]:
+        """Return the metadata of a caller's requests, logging in again before its token can expire."""
         if caller == "nobody":
             return ()
         if caller in ("invalid", "expired"):
             return (("token", "nonsense.1" if caller == "invalid" else self.expired),)
+
         used, token = self._tokens.get(caller, (0.0, ""))
         if now() - used > TOKEN_SECONDS / 3:
             token = self.login(caller)
@@ -148,6 +153,7 @@ class AuthServer:
     def status(self, method: Method, request: Any, caller: str) -> Status:
         """Make a call and return its status."""
         metadata = self.metadata(caller)
+
         try:
             if method.kind is Kind.UNARY:
                 self.call(method, request, *metadata)
@@ -169,6 +175,7 @@ class AuthServer:
         )
         response = method.response.FromString(next(call))
         call.cancel()
+
         if not isinstance(response, pb.WatchResponse) or not response.canceled:
             return OK
         code, _, text = response.cancel_reason.removeprefix("rpc error: code = ").partition(" desc = ")
@@ -197,6 +204,7 @@ def txn(*operations: pb.RequestOp, **fields: Any) -> Callable[[AuthServer], Any]
 
 
 def exactly(request: Any) -> Callable[[AuthServer], Any]:
+    """Return a request factory for a request that needs nothing from the server."""
     return lambda auth: request
 
 
@@ -363,9 +371,11 @@ def test_who_may_call_what(auth: AuthServer, call: str) -> None:
     row = TABLE[call]
     if row.method.path in BY_CASE["methods: not served"].answer(auth.wire.kind):
         pytest.skip("this server does not serve the method")
+
     answers = {}
     for caller in CALLERS:
         answers[caller] = auth.status(row.method, row.request(auth), caller)
         if row.method is methods.AUTH_DISABLE and caller == "root":
             auth.enable()
+
     assert answers == {caller: expected_status(caller, row) for caller in CALLERS}

@@ -10,6 +10,7 @@ UNIMPLEMENTED = grpc.StatusCode.UNIMPLEMENTED
 
 
 def raw(wire, path, data=b"", **options):
+    """Make a unary call with bytes as the request and the response."""
     return wire.channel.unary_unary(path)(data, timeout=10, **options)
 
 
@@ -43,6 +44,7 @@ def test_unknown_fields_are_ignored_in_a_nested_message(wire, prefix):
     op = rpc_pb2.PutRequest(key=prefix, value=b"v").SerializeToString() + b"\xfa\x3f\x03abc"  # field 1023
     request_op = b"\x12" + bytes([len(op)]) + op
     request = b"\x12" + bytes([len(request_op)]) + request_op
+
     wire.call(methods.KV_TXN, request)
     assert wire.get(prefix).value == b"v"
 
@@ -78,6 +80,7 @@ def test_many_concurrent_calls_on_one_channel(wire, prefix):
         put.future(rpc_pb2.PutRequest(key=prefix + b"%d" % number).SerializeToString(), timeout=10)
         for number in range(200)
     ]
+
     revisions = [call.result().header.revision for call in calls]
     assert len(set(revisions)) == 200
     assert max(revisions) - min(revisions) == 199

@@ -28,24 +28,30 @@ REQUESTS = 1500
 def test_random_requests_are_answered_alike(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
     if expected("range: lease of a keys-only read") == "there":
         pytest.skip("the machine answers as the newest etcd does")
+
     machine = Machine()
     with make_server(server_kind) as server:
         wire = Wire(server.start())
         requests = Requests(seed, without=() if serves(wire, methods.HASH_KV) else ("hash_kv",))
         refused = 0
+
         for number in range(REQUESTS):
             requests.revision = machine.sm.revision
             requests.compacted = machine.sm.compact_revision
             kind, request = requests.next()
+
             theirs = answer_of_server(wire, kind, request)
             ours = answer_of_machine(machine, kind, request)
             if ours != theirs:
                 pytest.fail(
                     f"seed {seed}, request {number}: {kind}\n{request}\nmachine: {ours}\n{server_kind}: {theirs}"
                 )
-            refused += isinstance(ours, tuple) and len(ours) == 2
+
+            refused += isinstance(ours, tuple) and len(ours) == 2  # a code and a message
             for _ in machine.sm.compaction_steps():
                 pass
+
+        # The requests must be a useful mix of valid and invalid ones.
         assert REQUESTS // 20 < refused < REQUESTS // 2
         compare_histories(machine, wire)
         wire.close()
@@ -65,12 +71,14 @@ def compare_histories(machine: Machine, wire: Wire) -> None:
     create = rpc_pb2.WatchCreateRequest(
         key=b"\0", range_end=b"\0", start_revision=machine.sm.compact_revision + 1, prev_kv=True
     )
+
     stream = machine.sm.watch_hub.open(lambda: None)
     stream.create(create)
     finish(machine.sm.watch_hub.catch_up())
     ours: list[Any] = []
     while (response := stream.pop()) is not None:
         ours += rpc_pb2.WatchResponse.FromString(response).events
+
     watching = wire.stream(methods.WATCH)
     watching.send(rpc_pb2.WatchRequest(create_request=create))
     assert watching.receive().created

@@ -108,16 +108,19 @@ def size(received: Received) -> int:
 def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
     if expected("range: lease of a keys-only read") == "there":
         pytest.skip("the machine answers as the newest etcd does")
+
     machine = Machine()
     with make_server(server_kind) as server:
         wire = Wire(server.start())
         requests = Requests(seed, without=("range", "time_to_live", "hash_kv"))
         watches = Watches(requests)
         streams = Streams(machine, wire)
+
         received_count = 0
         for number in range(STEPS):
             requests.revision = machine.sm.revision
             requests.compacted = machine.sm.compact_revision
+
             kind, request = ("watch", None) if requests.maybe(0.2) else requests.next()
             if kind == "watch":
                 request = watches.next(streams.watchers)
@@ -125,14 +128,17 @@ def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expect
             else:
                 # A compaction cancels lagging watchers, and there is no way to tell whether a silent watcher is
                 # lagging.
-                for watcher in streams.from_past() if kind == "compaction" else ():
-                    streams.send(cancel(watcher))
+                if kind == "compaction":
+                    for watcher in streams.from_past():
+                        streams.send(cancel(watcher))
                 assert answer_of_machine(machine, kind, request) == answer_of_server(wire, kind, request)
                 for _ in machine.sm.compaction_steps():
                     pass
+
             ours, theirs = streams.receive()
             received_count += size(ours)
             if ours != theirs:
                 pytest.fail(f"seed {seed}, step {number}: {kind}\n{request}\nmachine: {ours}\n{server_kind}: {theirs}")
+
         assert received_count > STEPS // 5
         wire.close()

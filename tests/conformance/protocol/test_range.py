@@ -28,10 +28,12 @@ def letters(wire, prefix):
 
 
 def names(response, prefix):
+    """Return the keys of a response without the prefix, joined: "abc"."""
     return b"".join(kv.key[len(prefix) :] for kv in response.kvs).decode()
 
 
 def read_names(wire, prefix, **fields):
+    """Read the whole prefix, and return the names as `names` does."""
     return names(wire.range(prefix, end_of(prefix), **fields), prefix)
 
 
@@ -144,6 +146,7 @@ def test_limit_at_an_old_revision(wire, prefix):
         wire.put(prefix + name)
     revision = wire.revision()
     wire.put(prefix + b"0")
+
     response = wire.range(prefix, end_of(prefix), revision=revision, limit=1)
     assert names(response, prefix) == "a"
     assert response.more is True
@@ -166,8 +169,10 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
     attached = lease()
     wire.put(prefix, b"1")
     wire.put(prefix, b"2", lease=attached)
+
     full = wire.get(prefix)
     bare = wire.get(prefix, keys_only=True)
+
     full.value = b""
     if expected("range: lease of a keys-only read") == "missing":
         full.lease = 0
@@ -338,6 +343,7 @@ def test_range_stream_sends_the_same_in_parts(wire, prefix, expected):
         assert last.more == whole.more
         assert last.count == whole.count
         assert [kv for part in (*first, last) for kv in part.kvs] == list(whole.kvs)
+
     with refused((grpc.StatusCode.UNIMPLEMENTED, "RangeStream does not support revision filters")):
         parts(key=prefix, min_mod_revision=1)
     with refused((grpc.StatusCode.UNIMPLEMENTED, "RangeStream does not support custom sort orders")):

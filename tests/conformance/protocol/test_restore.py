@@ -22,9 +22,11 @@ def test_keys_leases_and_users_are_restored_without_history_and_alarms(fresh_ser
         client.put("k", "new", lease=lease)
         client.auth.add_user("ann")
         raw_call(client, methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
+
         expected = facts(client)
         client.maintenance.snapshot(tmp_path / "snapshot")
     assert all(expected)
+
     restore(tmp_path / "snapshot", ServerConfig(data_dir=str(tmp_path / "data")))
     with running("bundled", data_dir=tmp_path / "data") as server, coord.connect(server.endpoint, timeout=20) as client:
         assert facts(client) == expected

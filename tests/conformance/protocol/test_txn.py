@@ -18,10 +18,12 @@ from tests.conformance.wire import (
 
 
 def missing(key):
+    """Return a comparison that holds if the key does not exist."""
     return compare(key, "version", "=", 0)
 
 
 def never(key):
+    """Return a comparison that never holds."""
     return compare(key, "version", "<", 0)
 
 
@@ -73,8 +75,10 @@ def test_read_of_an_older_revision_in_the_txn(wire, prefix):
 def test_range_options_work_in_a_txn(wire, prefix):
     for name in (b"a", b"b", b"c"):
         wire.put(prefix + name, b"v")
+
     fields = {"limit": 2, "sort_order": 2, "keys_only": True}
     found = response_of(wire.txn(success=[op_range(prefix, end_of(prefix), **fields)]).responses[0])
+
     assert pairs(found.kvs) == [(prefix + b"c", b""), (prefix + b"b", b"")]
     assert found.more is True
     assert found.count == 3
@@ -112,8 +116,10 @@ def test_top_header_has_the_new_revision_and_the_ids(wire, prefix):
 def test_headers_of_ops_have_only_the_revision(wire, prefix, kind):
     op = {"put": op_put(prefix), "range": op_range(prefix), "delete": op_delete(prefix)}[kind]
     wire.put(prefix)
+
     response = wire.txn(success=[op])
     header = response_of(response.responses[0]).header
+
     assert header.revision == response.header.revision
     assert header.cluster_id == 0
     assert header.member_id == 0
@@ -137,8 +143,10 @@ def test_delete_of_nothing_shows_the_old_revision_before_a_put_and_the_new_one_a
 
 def test_nested_txn_takes_its_own_branch(wire, prefix):
     wire.put(prefix + b"there")
+
     inner = op_txn([missing(prefix + b"there")], [op_put(prefix + b"a")], [op_put(prefix + b"b")])
     response = wire.txn([missing(prefix)], [inner])
+
     nested = response_of(response.responses[0])
     assert response.succeeded is True
     assert nested.succeeded is False
@@ -164,9 +172,11 @@ def test_nested_compare_does_not_see_effects_of_the_outer_txn(wire, prefix):
 def test_ignoring_does_not_see_a_key_made_by_the_txn(wire, prefix, option):
     before = wire.revision()
     inner = op_txn(success=[op_put(prefix, **{option: True})])
+
     with refused(KEY_NOT_FOUND):
         # the first put uses a different key: duplicate puts are rejected for another reason
         wire.txn(success=[op_put(prefix + b"other"), inner])
+
     assert wire.revision() == before
     assert wire.range(prefix, end_of(prefix)).count == 0
 

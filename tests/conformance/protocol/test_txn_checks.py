@@ -106,8 +106,10 @@ def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
     wire = fresh()
     stream = wire.watch()
     stream.create(b"\0", b"\0")
+
     ops = [op_put(b"zz", b"v"), op_delete(b"k", b"\0")]
     revision = wire.txn(success=ops if put_first else ops[::-1]).header.revision
+
     events = stream.events(2 if put_first else 1)
     assert [(event.type, event.kv.key, event.kv.mod_revision) for event in events] == [
         (kind, b"zz", revision) for kind in ((0, 1) if put_first else (0,))
@@ -183,6 +185,7 @@ def test_parts_are_counted_apart(wire, prefix):
 
 
 def test_nested_budget_is_what_the_outer_list_leaves(wire, prefix):
+    """The limit is 128. The outer list has 100 operations, including the nested transaction, which leaves 28."""
     outer = [op_range(prefix)] * 99
     wire.txn(success=[*outer, op_txn(success=[op_range(prefix)] * 28)])
     with refused(TOO_MANY_OPS):
@@ -200,6 +203,8 @@ def test_nested_txns_do_not_share_their_budget(wire, prefix):
 
 
 def test_third_level_budget(wire, prefix):
+    """The first two levels have 50 operations each, which leaves 28 of the 128."""
+
     def nested(innermost):
         middle = op_txn(success=[op_range(prefix)] * 49 + [op_txn(success=[op_range(prefix)] * innermost)])
         return [op_range(prefix)] * 49 + [middle]

@@ -19,6 +19,7 @@ def stored(wire, prefix, lease):
 
 
 def holds(wire, *compares):
+    """Return whether all the comparisons hold."""
     return wire.txn(compares).succeeded
 
 

@@ -97,6 +97,7 @@ def status_of(wire: Wire, method: methods.Method, request: Any, *metadata: tuple
 
 
 def login(wire: Wire, name: str = "root", password: str = "secret") -> tuple[str, str]:
+    """Log in, and return the metadata entry with the token."""
     return "token", wire.call(methods.AUTHENTICATE, pb.AuthenticateRequest(name=name, password=password)).token
 
 
@@ -111,11 +112,14 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
     wire = fresh(*FLAGS)
     for method, request, answer in BEFORE_ENABLING:
         assert status_of(wire, method, request) == answer, (method.path, request)
+
     token = login(wire)
     role = wire.call(methods.ROLE_GET, pb.AuthRoleGetRequest(role="r"), metadata=(token,))
     assert list(role.perm) == [permission(b"a", b"\0"), permission(b"k", b"l", "WRITE")]
+
     for method, request, answer in AFTER_ENABLING:
         assert status_of(wire, method, request, token) == answer, (method.path, request)
+
     status = wire.call(methods.AUTH_STATUS, pb.AuthStatusRequest())
     assert status.enabled is False
     assert status.authRevision == 11
@@ -155,11 +159,14 @@ def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
     enable(wire)
     token = login(wire)
     write = pb.PutRequest(key=b"k")
+
     wire.server.probe = False
     wire.server.restart()
     until(lambda: status_of(wire, methods.KV_PUT, write, token) == OK, "the token is valid after the restart")
+
     assert status_of(wire, methods.KV_PUT, write, ("authorization", f"Bearer {token[1]}")) == OK
     assert status_of(wire, methods.KV_PUT, write, ("token", token[1][:-4] + "AAAA")) == statuses.INVALID_AUTH_TOKEN
+
     for name in ("new", "newer"):
         assert status_of(wire, methods.ROLE_ADD, pb.AuthRoleAddRequest(name=name), token) == OK
     assert status_of(wire, methods.KV_PUT, write, token) == statuses.AUTH_OLD_REVISION
@@ -172,6 +179,7 @@ def test_a_json_web_token_expires_and_the_client_gets_another(fresh: Callable[..
     wire = fresh(*FLAGS, f"--auth-token=jwt,sign-method=HS256,priv-key={tmp_path / 'key'},ttl=2s")
     enable(wire)
     write = pb.PutRequest(key=b"k")
+
     with coord.connect(wire.server.endpoint, user="root", password="secret") as client:
         client.put("k", "1")
         token = login(wire)
@@ -183,6 +191,7 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
     flags = [f"--cert-file={cert}", f"--key-file={key}", "--client-cert-auth", f"--trusted-ca-file={authority.ca}"]
+
     with closing(Port()) as port:
         url = f"https://127.0.0.1:{port.number}"
         with (
@@ -191,6 +200,7 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
         ):
             server.start()
             retry_until_accepted(lambda: client.get("ready?"), refusals=(Unavailable, CallTimeout))
+
             client.auth.add_user("root", "secret")
             client.auth.grant_role("root", "root")
             client.auth.add_user("cert")
@@ -198,11 +208,14 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
             client.auth.grant("r", "mine")
             client.auth.grant_role("cert", "r")
             client.auth.enable()
+
             client.put("mine", "x")
             with pytest.raises(PermissionDenied):
                 client.put("other", "x")
+
             with coord.connect(url, tls=authority.tls("cert"), user="root", password="secret") as root:
                 root.put("other", "x")  # a token takes precedence
+
             tls = authority.tls("cert")
             files = {"ENDPOINTS": url, "CACERT": tls.ca, "CERT": tls.cert, "KEY": tls.key}
             variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}

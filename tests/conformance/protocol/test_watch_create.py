@@ -11,6 +11,7 @@ DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
 def test_created_reply(wire, prefix):
     revision = wire.put(prefix).header.revision
     reply = wire.watch().create(prefix)
+
     assert reply.created is True
     assert reply.canceled is False
     assert reply.watch_id == 0
@@ -47,6 +48,8 @@ def test_confirmations_and_rejections_arrive_in_order(wire, prefix):
     """A rejection has no ID, so a client that creates watchers concurrently relies on this."""
     stream = wire.watch()
     ids = range(2**32, 2**32 + 128)
+
+    # Every fifth request has an empty range, and is rejected.
     for watch_id in ids:
         stream.request_create(prefix, b"" if watch_id % 5 else prefix, watch_id=watch_id)
     assert [stream.receive().watch_id for _ in ids] == [watch_id if watch_id % 5 else -1 for watch_id in ids]
@@ -61,10 +64,12 @@ def test_automatic_ids_skip_those_in_use(wire, prefix):
 def test_duplicate_id_is_refused_and_the_old_watcher_lives(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, watch_id=5)
+
     reply = stream.create(prefix + b"x", watch_id=5)
     assert reply.canceled is True
     assert reply.watch_id == -1
     assert reply.cancel_reason == DUPLICATE
+
     wire.put(prefix)
     assert stream.receive().watch_id == 5
 
@@ -74,9 +79,11 @@ def test_id_can_be_used_again_after_its_cancel(wire, prefix):
     stream.create(prefix, watch_id=5)
     stream.cancel(5)
     assert stream.receive().canceled
+
     reply = stream.create(prefix + b"new", watch_id=5)
     assert reply.canceled is False
     assert reply.watch_id == 5
+
     wire.put(prefix + b"new")
     assert stream.receive().events[0].kv.key == prefix + b"new"
 
@@ -102,8 +109,10 @@ def test_cancel(wire, prefix):
     stream = wire.watch()
     stream.create(prefix)
     revision = wire.put(prefix + b"other").header.revision
+
     stream.cancel(0)
     reply = stream.receive()
+
     assert reply.created is False
     assert reply.canceled is True
     assert reply.watch_id == 0
@@ -117,8 +126,10 @@ def test_no_event_follows_a_cancel(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, watch_id=1)
     stream.create(prefix, watch_id=2)
+
     stream.cancel(1)
     assert stream.receive().canceled
+
     wire.put(prefix)
     wire.put(prefix)
     assert [stream.receive().watch_id for _ in range(2)] == [2, 2]

@@ -28,8 +28,10 @@ def test_put_event_is_the_whole_record(wire, prefix, stream, lease):
 
 def test_delete_event_has_only_key_and_revision(wire, prefix, stream, lease):
     wire.put(prefix, b"v", lease=lease())
+
     revision = wire.delete(prefix).header.revision
     event = stream.events(2)[1]
+
     assert event.type == DELETE
     assert event.kv.key == prefix
     assert event.kv.mod_revision == revision
@@ -63,6 +65,7 @@ def test_events_of_a_range_delete_are_in_key_order(wire, prefix, stream):
 def test_txn_of_puts_and_deletes_keeps_its_order(wire, prefix, stream):
     wire.put(prefix + b"b")
     stream.events(1)
+
     wire.txn(success=[op_put(prefix + b"c"), op_delete(prefix + b"b"), op_put(prefix + b"a")])
     shown = [(event.type, event.kv.key[-1:]) for event in stream.receive().events]
     assert shown == [(PUT, b"c"), (DELETE, b"b"), (PUT, b"a")]
@@ -73,6 +76,7 @@ def test_revoked_lease_deletes_in_one_sorted_revision(wire, prefix, stream):
     for name in (b"c", b"a", b"b"):
         wire.put(prefix + name, lease=lease)
     stream.events(3)
+
     revision = wire.revoke(lease).header.revision
     response = stream.receive()
     assert [(event.type, event.kv.key[-1:]) for event in response.events] == [(DELETE, n) for n in (b"a", b"b", b"c")]
@@ -80,6 +84,7 @@ def test_revoked_lease_deletes_in_one_sorted_revision(wire, prefix, stream):
 
 
 def filtered(wire, prefix, *filters):
+    """Return a stream with these filters, after a put, a delete and another put."""
     stream = wire.watch()
     stream.create(prefix, end_of(prefix), filters=filters)
     wire.put(prefix)
@@ -107,10 +112,12 @@ def test_unknown_filter_is_ignored(wire, prefix):
 def test_previous_values(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, prev_kv=True)
+
     wire.put(prefix, b"1")
     wire.put(prefix, b"2")
     before = wire.get(prefix)
     wire.delete(prefix)
+
     created, changed, deleted = stream.events(3)
     assert not created.HasField("prev_kv")
     assert changed.prev_kv.value == b"1"
@@ -122,6 +129,7 @@ def test_previous_value_is_absent_if_it_was_compacted(compacting, prefix):
     compacting.put(prefix, b"1")
     revision = compacting.put(prefix, b"2").header.revision
     compacting.compact(revision, physical=True)
+
     stream = compacting.watch()
     stream.create(prefix, start_revision=revision, prev_kv=True)
     [event] = stream.events(1)
@@ -141,8 +149,10 @@ def large(wire, prefix):
 def test_large_response_is_split_when_asked(wire, large):
     stream = wire.watch()
     stream.create(large, end_of(large), fragment=True, prev_kv=True)
+
     revision = wire.delete(large, end_of(large)).header.revision
     parts = [stream.receive() for _ in range(3)]
+
     assert [len(part.events) for part in parts] == [2, 2, 1]
     assert [part.fragment for part in parts] == [True, True, False]
     assert {(part.watch_id, part.header.revision) for part in parts} == {(0, revision)}
@@ -161,6 +171,7 @@ def test_large_response_comes_whole_unless_asked(wire, large):
 def test_small_response_is_not_split(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, end_of(prefix), fragment=True)
+
     wire.txn(success=[op_put(prefix + b"%d" % number) for number in range(50)])
     response = stream.receive()
     assert len(response.events) == 50
@@ -172,6 +183,7 @@ def test_history_is_split_too(wire, large):
     start = wire.get(large + b"0").mod_revision
     stream = wire.watch()
     stream.create(large, end_of(large), fragment=True, start_revision=start)
+
     received_keys: list[bytes] = []
     fragment_flags: list[bool] = []
     while len(received_keys) < 5:
@@ -181,5 +193,6 @@ def test_history_is_split_too(wire, large):
         assert response.ByteSize() < 2 * 1024 * 1024
         fragment_flags.append(response.fragment)
         received_keys += [event.kv.key for event in response.events]
+
     assert received_keys == [large + b"%d" % number for number in range(5)]
     assert fragment_flags[-1] is False

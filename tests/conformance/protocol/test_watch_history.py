@@ -28,6 +28,7 @@ def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
     first = wire.put(prefix + b"c").header.revision
     wire.txn(success=[op_put(prefix + b"b"), op_delete(prefix + b"c"), op_put(prefix + b"a")])
     wire.put(prefix + b"a")
+
     stream = wire.watch()
     stream.create(prefix, end_of(prefix), start_revision=first)
     shown = [(event.type, event.kv.key[-1:]) for event in stream.events(5)]
@@ -40,11 +41,13 @@ def test_history_comes_in_batches_of_a_thousand_revisions(fresh):
     for number in range(1501):
         wire.put(b"k", b"%d" % number)
     revision = wire.put(b"other").header.revision
+
     stream = wire.watch()
     stream.create(b"k", start_revision=2)
     batches: list[WatchResponse] = []
     while sum(len(batch.events) for batch in batches) < 1501:
         batches.append(stream.receive())
+
     assert len(batches) > 1
     assert all(len(batch.events) <= 1000 for batch in batches)
     # the revision of the store at that moment, not of the last event
@@ -72,11 +75,13 @@ def test_compacted_start_is_created_and_then_cancelled(compacting, prefix):
     old = compacting.put(prefix).header.revision
     at = compacting.put(prefix).header.revision
     compacting.compact(at)
+
     stream = compacting.watch()
     created = stream.create(prefix, start_revision=old)
     assert created.canceled is False
     assert created.watch_id == 0
     assert created.compact_revision == 0
+
     cancelled = stream.receive()
     assert cancelled.created is False
     assert cancelled.canceled is True
@@ -100,16 +105,20 @@ def test_watcher_of_the_future_survives_a_compaction_below_it(compacting, prefix
     revision = compacting.put(prefix).header.revision
     stream = compacting.watch()
     stream.create(prefix, start_revision=revision + 3)
+
     compacting.put(prefix)
     compacting.compact(revision + 1)
     compacting.put(prefix)
+
     assert [compacting.put(prefix).header.revision, stream.events(1)[0].kv.mod_revision] == [revision + 3] * 2
 
 
 def test_negative_start(compacting, prefix, expected):
     compacting.compact(compacting.put(prefix).header.revision)
+
     stream = compacting.watch()
     reply = stream.create(prefix, start_revision=-1)
+
     if expected("watch: negative start_revision") == "one reply":
         assert reply.canceled is True
         assert reply.watch_id == -1
@@ -151,6 +160,7 @@ def test_progress_without_watchers(wire, prefix, expected):
     stream.progress()
     stream.request_create(prefix)
     first = stream.receive()
+
     if expected("watch: progress without watchers") == "answered":
         assert first.watch_id == -1
         assert stream.receive().created
@@ -163,6 +173,7 @@ def test_progress_after_the_last_watcher_was_cancelled(wire, prefix, expected):
     stream.create(prefix)
     stream.cancel(0)
     assert stream.receive().canceled
+
     stream.progress()
     stream.request_create(prefix)
     first = stream.receive()
@@ -179,21 +190,28 @@ def test_progress_with_a_watcher_of_the_future(wire, prefix, expected):
 
 
 def test_progress_notification(fresh, server_kind):
+    def next_notification():
+        response = stream.receive()
+        return None if response.events else response
+
     flag = "watch-progress-notify-interval"
     if server_kind in ("etcd34", "etcd35"):
         flag = f"experimental-{flag}"
     wire = fresh(f"--{flag}=200ms")
+
     revision = wire.put(b"other").header.revision
     stream = wire.watch()
     stream.create(b"k", progress_notify=True, watch_id=4)
     stream.create(b"k")
+
     notice = stream.receive()
     assert notice.watch_id == 4
     assert notice.header.revision == revision
     assert list(notice.events) == []
+
     revision = wire.put(b"k").header.revision
     assert {stream.receive().watch_id for _ in range(2)} <= {0, 4}
-    following = until(lambda: (m := stream.receive()) and not m.events and m, "the notice after the events")
+    following = until(next_notification, "the notice after the events")
     assert following.watch_id == 4
     assert following.header.revision == revision
 
@@ -202,10 +220,12 @@ def test_watch_resumes_over_a_restart_of_the_server(fresh):
     wire = fresh()
     first = wire.put(b"k", b"1").header.revision
     wire.put(b"k", b"2")
+
     before = wire.watch()
     before.create(b"k")
     wire.server.restart()
     assert before.status()[0].name == "UNAVAILABLE"
+
     wire.put(b"k", b"3")
     stream = wire.watch()
     stream.create(b"k", start_revision=first)

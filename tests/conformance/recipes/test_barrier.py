@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -23,8 +24,10 @@ def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> N
             indexes[turn].append(index)
             assert len(acted) >= turn + 1
 
-    for join in [in_thread(lambda party=party: work(party)) for party in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, party)) for party in (client, other, client)]
+    for join in joins:
         join()
+
     assert acted == [0, 1, 2]
     assert [sorted(of_turn) for of_turn in indexes] == [[0, 1, 2]] * 3
     assert [item.key for item in stored(client)] == [b"coord/cyclic-barriers/step/round"]
@@ -34,9 +37,11 @@ async def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix
     async with coord.aio.connect(server.endpoint, namespace=prefix) as aio_client, asyncio.timeout(PATIENCE):
         barrier = aio_client.barrier("step", 4)
         assert sorted(await asyncio.gather(*(barrier.wait() for _ in range(4)))) == [0, 1, 2, 3]
+
         first, second = (asyncio.create_task(barrier.wait()) for _ in range(2))
         seen = client.barrier("step", 4)
         await asyncio.to_thread(until, lambda: seen.n_waiting == 2, "two wait")
+
         first.cancel()
         with pytest.raises(coord.BarrierBroken):
             await second

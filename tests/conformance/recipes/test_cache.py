@@ -12,19 +12,24 @@ from tests.support.waiting import PATIENCE, in_thread
 def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> None:
     with client.cache("app/", prefix=True, timeout=PATIENCE) as cache:
         changes = cache.changes()
+
         last = 0
         for number in range(20):
             last = other.txn().put("app/a", str(number)).put("app/b", str(number)).commit().header.revision
             other.put("elsewhere", str(number))
+
+        # The last write is outside the cached range, and the cache still reaches its revision.
         seen = cache.wait_for(other.put("elsewhere", "x").revision, timeout=PATIENCE)
         assert {key: item.text for key, item in seen.items()} == {b"app/a": "19", b"app/b": "19"}
         assert seen.revision > last
+
         revisions: dict[bytes, int] = {}
         while revisions != {b"app/a": last, b"app/b": last}:
             change = next(changes)
             assert change.after is not None
             revisions[change.key] = change.after.mod_revision
         assert not cache.stale
+
         deleted = other.delete("app/a").header.revision
         assert cache.get("app/a", at_least=deleted, timeout=PATIENCE) is None
         assert len(cache) == 1
@@ -37,12 +42,15 @@ def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProce
         client.cache("app/", prefix=True, timeout=PATIENCE) as cache,
     ):
         client.put("app/a", "1")
+
         server.kill()
         server.start()
+
         for number in range(5):
             client.put("app/a", str(number))
         revision = client.put("app/b", "").revision
         client.compact(revision)
+
         assert cache.wait_for(revision, timeout=PATIENCE)["app/a"].text == "4"
 
 

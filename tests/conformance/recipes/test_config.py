@@ -46,16 +46,21 @@ async def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     ):
         changes = config.changes()
         assert (await anext(changes)).old is None
+
         update = await config.update({"level": 5, "name": "x"})
         assert config.current == Model(level=5, name="x")
         assert (await anext(changes)).new == update.new
+
         await asyncio.gather(*(config.update(lambda now: {"level": now.level + 1}) for _ in range(5)))
         assert config.current.level == 10
+
         with pytest.raises(coord.ConfigInvalid, match="level: Input should be less than 100"):
             await config.update({"level": 100})
+
         await config.rollback(update.revision)
         assert await config.diff(update.revision) == ()
         assert len(await config.history()) == 7
+
         await asyncio.to_thread(until, lambda: reported and reported[-1].new == update.new, "the callback was told")
 
     assert reported[0].old == Model.model_validate({})
@@ -69,6 +74,7 @@ def test_etcdctl_reads_and_writes_it(
         for path, text in (("level", "debug"), ("db/port", "5"), ("keys", '{"a":1}')):
             words = etcdctl("get", "--print-value-only", f"{prefix.decode()}/app/{path}")
             assert subprocess.run(words, capture_output=True, text=True, check=True).stdout == text + "\n"
+
         words = etcdctl("put", f"{prefix.decode()}/app/db/port", "6")
         subprocess.run(words, capture_output=True, check=True)
         until(lambda: config.current["db"]["port"] == 6, "it is seen")
@@ -78,12 +84,15 @@ def test_many_fields_and_a_bounded_history(client: coord.Client) -> None:
     many = {f"f{number:03}": number for number in range(250)}
     config = client.config("/app/", keep=3)
     config.update(many)
+
     for turn in range(4):
         config.update({name: value + turn for name, value in many.items()})
+
     assert len(config.history()) == 3
     oldest = config.history()[0].revision
     assert config.rollback(oldest).new["f249"] == 250
     assert len(client.range("coord/config/", prefix=True, keys_only=True).items) == 3
+
     config.update(dict.fromkeys(many, coord.DEFAULT))
     assert client.range("/app/", prefix=True).items == ()
 
@@ -95,10 +104,13 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
     with coord.connect(server.endpoint, timeout=PATIENCE) as client, coord.connect(server.endpoint) as other:
         with client.config("/app/", Settings, cache_file=cache) as config:
             first = config.update({"level": 1})
+
             server.restart()
             assert config.current == Settings(1)
             assert config.update({"level": 2}).new == Settings(2)
             until(lambda: json.loads(cache.read_text())["state"] == {"level": "2"}, "it is saved")
+
+            # The watch cannot resume after this compaction, so the configuration is read again.
             server.stop()
             server.start()
             newest = other.put("elsewhere", "x").revision
@@ -108,12 +120,15 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
             assert config.rollback(first.revision).new == Settings(1), "the history outlives a compaction"
             until(lambda: json.loads(cache.read_text())["state"] == {"level": "1"}, "it is saved")
         server.stop()
+
+    # A new process starts from the cache file while the server is down.
     with coord.connect(server.endpoint, timeout=1.0) as client:
         with client.config("/app/", Settings, cache_file=cache) as config:
             assert config.current == Settings(1)
             assert config.stale is True
             with pytest.raises((coord.CallTimeout, coord.Unavailable)):
                 config.update({"level": 4})
+
             server.start()
             until(lambda: not config.stale, "a server has answered")
             assert config.update({"level": 5}, timeout=PATIENCE).new == Settings(5)
@@ -131,14 +146,17 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         config.update({"level": 1, "twin": 2})
         client.put("coord/services/s/a", '{"address": "a:1", "ttl": 3600}')
         view.pick(timeout=PATIENCE)
+
         server.stop()
         server.lose_data()
         server.start()
+
         until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
         assert config.current == Settings(1, 2)
         assert view.pick().address == "a:1"
         until(lambda: any(finding.check == "config" for finding in client.doctor()), "doctor reports it")
         assert "lost level, twin" in config.check({"level": None})[-1]
+
         config.update_stored(config.kept)
         assert config.error is None
         assert config.stored().texts == {"level": "1", "twin": "2"}
@@ -151,9 +169,11 @@ def test_another_process_publishes_the_schema_again(client: coord.Client, other:
     with client.config("/app/", Settings) as first:
         until(leases, "the schema is published")
         (lease,) = leases()
+
         with other.config("/app/", Settings) as second:
             until(lambda: len(second.status().processes) == 2, "both have reported")
             assert leases() == [lease]
+
             first.close()
             until(lambda: leases() not in ([], [lease]), "the schema is published again")
 
@@ -162,6 +182,8 @@ def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, othe
     async def main() -> None:
         async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
             config = client.config("/app/", Settings)
+
+            # Cancel the update after more and more iterations of the loop. Each one increments both fields.
             for turns in range(0, 60, 4):
                 task = asyncio.create_task(config.update(lambda now: {"level": now.level + 1, "twin": now.twin + 1}))
                 for _ in range(turns):
@@ -171,6 +193,7 @@ def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, othe
             await config.update(lambda now: {"level": now.level + 1, "twin": now.twin + 1})
 
     asyncio.run(main())
+
     with other.config("/app/", Settings) as seen:
         assert seen.current.level == seen.current.twin == len(seen.history()) >= 1
 
@@ -186,6 +209,7 @@ def test_a_callback_may_close_it(client: coord.Client) -> None:
     with config:
         client.put("/app/a", "1")
         assert closed.wait(PATIENCE)
+
     with pytest.raises(coord.ClosedError):
         _ = config.current
 
@@ -211,15 +235,19 @@ async def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefi
 
 
 def test_an_outside_edit_does_not_block_a_large_configuration(client: coord.Client, caplog) -> None:
+    # Two large fields, so that the history has no room to record an outside edit as well.
     config = client.config("/app/")
     first = config.update({"a": "x" * 410_000})
     config.update({"b": "x" * 410_000})
+
     client.put("/app/level", "1")
     good = config.update({"name": "good"})
     client.put("/app/level", "2")
     config.rollback(good.revision)
+
     assert [entry.changed for entry in config.history()] == [first.fields, ("b",), ("name",), ("level",)]
     assert config.history()[-1].texts["level"] == "1"
+
     client.put("/app/c", "x" * 820_000)
     with pytest.raises(coord.errors.RequestTooLarge, match=r"'/app/' \(5 fields, 1,602 KiB\)"):
         config.update({"name": "other"})

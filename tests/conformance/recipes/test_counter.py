@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 import coord
@@ -17,14 +19,16 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
         counter = worker.counter("stock")
         values.extend(counter.add(timeout=PATIENCE) for _ in range(20))
 
-    joins = [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, worker)) for worker in (client, other, client, other)]
     for join in joins:
         join()
     assert sorted(values) == list(range(1, 81))
+
     stock = other.counter("stock", minimum=0)
     assert stock.subtract(79) == 1
     with pytest.raises(OutOfBounds):
         stock.subtract(2)
+
     assert stock.compare_and_set(1, 5)
     assert client.counter("stock").get() == 5
 

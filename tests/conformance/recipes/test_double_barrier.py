@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import coord
 from tests.support.keys import stored
@@ -25,8 +26,11 @@ def test_parties_enter_and_leave_together(client: coord.Client, other: coord.Cli
                 record(f"leaves {turn}")
             record(f"out {turn}")
 
-    for join in [in_thread(lambda party=party: work(party)) for party in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, party)) for party in (client, other, client)]
+    for join in joins:
         join()
+
+    # In each round, all arrive before the first enters, and all finish before the first leaves.
     for turn in range(2):
         first_in = log.index(f"in {turn}")
         first_out = log.index(f"out {turn}")
@@ -41,7 +45,9 @@ def test_a_dead_party_does_not_block_leaving(client: coord.Client, other: coord.
     member = client.double_barrier("round", 2, timeout=PATIENCE)
     member.enter()
     entering()
+
     leaving = in_thread(member.leave)
     until(lambda: len(stored(client)) == 1, "one has left")
+
     client.lease.revoke(stored(client)[0].lease)
     leaving()

@@ -46,7 +46,7 @@ def observer(server: ServerProcess, prefix: bytes) -> Iterator[Observer]:
 
 
 def wait_for_candidates(election: Election, count: int) -> None:
-    until(lambda: len(election.candidates()) == count, f"{count} stand")
+    until(lambda: len(election.candidates()) == count, f"{count} candidates")
 
 
 def test_leaders_follow_each_other_and_are_observed(
@@ -54,19 +54,23 @@ def test_leaders_follow_each_other_and_are_observed(
 ) -> None:
     election = client.election("cron")
     rival = other.election("cron")
+
     with election.lead("a") as leader:
         assert leader.state is LeaseState.HELD
         leader.proclaim("a2")
+
         waiting = in_thread(lambda: rival.campaign("b", timeout=PATIENCE))
         wait_for_candidates(election, 2)
         found = rival.leader()
         assert found is not None
         assert found.text == "a2"
         assert found.term == leader.term
+
     successor = waiting()
     assert successor.term > leader.term
+
     assert rival.resign() is True
-    until(lambda: observer.reported == [None, "a", "a2", "b", None], f"everybody is told of: {observer.reported}")
+    until(lambda: observer.reported == [None, "a", "a2", "b", None], f"every leader is reported: {observer.reported}")
     assert client.election("cron").leader() is None
 
 
@@ -85,7 +89,7 @@ def test_closing_the_client_stops_a_leader_only_function(server: ServerProcess, 
     assert reported.is_set()
 
 
-# --- beside etcdctl
+# --- together with etcdctl
 
 
 def test_we_wait_for_etcdctl_and_see_it(
@@ -102,8 +106,10 @@ def test_we_wait_for_etcdctl_and_see_it(
             assert command.stdout is not None
             assert command.stdout.readline().strip().startswith(name + "/")
             until(lambda: observer.reported == [None, "theirs"], "etcdctl leads")
+
             waiting = in_thread(lambda: election.campaign("ours", timeout=PATIENCE))
             wait_for_candidates(election, 2)
+
             command.terminate()
             leader = waiting()
             assert leader.state is LeaseState.HELD

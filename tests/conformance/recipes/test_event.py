@@ -8,7 +8,9 @@ def test_set_wakes_a_waiter(client: coord.Client, other: coord.Client) -> None:
     waiting = in_thread(lambda: other.event("ready").wait(PATIENCE))
     event = client.event("ready")
     assert not event.wait(0.05)
+
     event.set()
     assert waiting()
+
     event.clear()
     assert not other.event("ready").is_set()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 import coord
@@ -18,13 +20,17 @@ def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> Non
         latch = worker.latch("ready", 12)
         remaining.extend(latch.count_down() for _ in range(3))
 
-    joins = [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client)]  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, worker)) for worker in (client, other, client)]
     for join in joins:
         join()
     assert sorted(remaining) == list(range(3, 12))
+
+    # Nine of the twelve counts are done.
     with pytest.raises(WaitTimeout):
         client.latch("ready", 12).wait(timeout=0.2)
+
     assert client.latch("ready", 12).count_down(3) == 0
     waiting()
+
     expected_keys = [b"coord/latches/ready/count", b"coord/latches/ready/done"]
     until(lambda: [item.key for item in stored(client)] == expected_keys, "no call is left")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -23,11 +24,13 @@ def test_threads_and_clients_count_without_losing_any(client: coord.Client, othe
         for _ in range(5):
             with lock as held:
                 found = worker.get("n")
-                held.put("n", str(int(found.text if found else "0") + 1))
+                value = int(found.text) if found else 0
+                held.put("n", str(value + 1))
 
-    joins = [in_thread(lambda worker=worker: count(worker)) for worker in (client, client, other, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(count, worker)) for worker in (client, client, other, other)]
     for join in joins:
         join()
+
     found = client.get("n")
     assert found is not None
     assert found.text == "20"
@@ -36,11 +39,14 @@ def test_threads_and_clients_count_without_losing_any(client: coord.Client, othe
 
 def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -> None:
     held = client.lock("stock", ttl=3).acquire()
+
     other.lease.revoke(held.lease)
-    until(held.lost.is_set, "the holder hears of it")
+    until(held.lost.is_set, "the holder notices the loss")
+
     with pytest.raises(LockLost) as caught:
         held.check()
     assert caught.value.cause == "expired"
+
     successor = other.lock("stock", timeout=5).acquire()
     successor.release()
 
@@ -50,15 +56,18 @@ def test_etcdctl_waits_for_us(
 ) -> None:
     held = client.lock("stock").acquire()
     name = (prefix + b"stock").decode()
+
     with subprocess.Popen(etcdctl("lock", name, "echo", "mine"), stdout=subprocess.PIPE, text=True) as command:
         try:
             until(lambda: len(client.lock("stock").contenders()) == 2, "etcdctl stands in the queue")
             assert command.poll() is None
+
             held.release()
             reported, _ = command.communicate(timeout=PATIENCE)
             assert reported == "mine\n"
         finally:
             command.kill()
+
     until(lambda: not client.lock("stock").contenders(), "etcdctl leaves")
 
 
@@ -67,6 +76,7 @@ def test_we_wait_for_etcdctl(
 ) -> None:
     name = (prefix + b"stock").decode()
     lock = client.lock("stock")
+
     with subprocess.Popen(etcdctl("lock", name), stdout=subprocess.PIPE, text=True) as command:
         try:
             assert command.stdout is not None
@@ -75,9 +85,11 @@ def test_we_wait_for_etcdctl(
             holder = lock.holder()
             assert holder is not None
             assert prefix + holder.key == shown.encode()
+
             assert lock.acquire(blocking=False) is False
             waiting = in_thread(lambda: lock.acquire())
             until(lambda: len(lock.contenders()) == 2, "we stand in the queue")
+
             command.terminate()
             held = waiting()
             assert held.state is LeaseState.HELD
@@ -99,9 +111,11 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
             return found.text if found else ""
 
     def arrive() -> None:
+        """Add two waiters that read the state: a thread, and etcdctl."""
         waiting = len(lock.contenders())
         joins.append(in_thread(read))
         until(lambda: len(lock.contenders()) == waiting + 1, "our waiter has joined")
+
         argv = etcdctl(
             "lock", f"{prefix.decode()}stock", "--", *etcdctl("get", f"{prefix.decode()}state", "--print-value-only")
         )
@@ -113,12 +127,15 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
     with ExitStack() as stack:
         first = client.lock("stock").acquire()
         arrive()
+
         token = first.detach(ttl=60)
         arrive()
+
         with other.adopt(token) as held:
             arrive()
             assert held.fence == first.fence
             held.put("state", "done")
+
         assert [join() for join in joins] == ["done"] * 6
 
 
@@ -128,6 +145,7 @@ def test_a_lock_that_was_handed_over_blocks_its_first_waiter(
 ) -> None:
     token = client.lock("stock").acquire().detach(ttl=60)
     held = other.adopt(token).acquire() if adopted else None
+
     assert client.lock("stock").acquire(blocking=False) is False
     assert (held or other.adopt(token).acquire()).release()
     until(lambda: not client.lock("stock").contenders(), "all keys are deleted")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from functools import partial
 
 import coord
 from tests.support.waiting import PATIENCE, in_thread
@@ -18,12 +19,15 @@ def test_transfers_in_all_directions_lose_no_money(client: coord.Client, other: 
         for _ in range(2):
             with worker.locks(source, target, timeout=PATIENCE) as held:
                 amounts = [int(found.text) for name in (source, target) if (found := worker.get(f"money/{name}"))]
-                held.txn().put(f"money/{source}", str(amounts[0] - 1)).put(
-                    f"money/{target}", str(amounts[1] + 1)
-                ).commit()
+                txn = held.txn()
+                txn.put(f"money/{source}", str(amounts[0] - 1))
+                txn.put(f"money/{target}", str(amounts[1] + 1))
+                txn.commit()
 
     pairs = zip(itertools.permutations(accounts, 2), itertools.cycle((client, other)))
-    for join in [in_thread(lambda pair=pair, worker=worker: transfer(worker, *pair)) for pair, worker in pairs]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(transfer, worker, *pair)) for pair, worker in pairs]
+    for join in joins:
         join()
+
     assert [found.text for name in accounts if (found := client.get(f"money/{name}"))] == ["100"] * 3
     assert all(not client.lock(name).contenders() for name in accounts)

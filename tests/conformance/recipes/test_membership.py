@@ -20,6 +20,7 @@ MISSED = MonitorEventKind.MISSED
 
 
 def take(events: Iterator[MonitorEvent], count: int) -> list[tuple[MonitorEventKind, str]]:
+    """Wait for the next `count` events, and return the kind and the member of each."""
     return [(event.kind, event.member.id) for event in itertools.islice(events, count)]
 
 
@@ -27,17 +28,23 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
     party = client.party("workers")
     events = other.monitor("workers").changes()
     waiting = in_thread(lambda: other.party("workers").wait(2, timeout=PATIENCE))
+
     with party.join({"role": "x"}, ttl=TTL, id="a") as membership, other.party("workers") as view:
         assert [(member.id, member.metadata) for member in view.members] == [("a", {"role": "x"})]
         assert take(events, 1) == [(JOINED, "a")]
+
         membership.update({"role": "y"})
         assert take(events, 1) == [(UPDATED, "a")]
+
         with client.party("workers").join(id="b"):
             assert {member.id for member in waiting()} == {"a", "b"}
         assert take(events, 2) == [(JOINED, "b"), (LEFT, "b")]
+
+        # The member's lease ends, although its process is alive.
         (item,) = other.range("coord/parties/", prefix=True).items
         other.lease.revoke(item.lease)
         assert take(events, 2) == [(VANISHED, "a"), (JOINED, "a")], "the member must rejoin"
         until(lambda: [member.metadata for member in view.members] == [{"role": "y"}], "with its newest metadata")
+
     assert take(events, 1) == [(LEFT, "a")]
     assert stored(client) == [], "nothing is left behind"

@@ -24,10 +24,13 @@ def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, othe
     producer.put_many(range(1, 40))
     producer.put("later", priority=255, delay=0.3)
     producer.put("urgent", priority=0)
+
+    # The urgent job is returned, and stays first.
     consumer.take().nack(delay=0)
     for expected in ("urgent", *range(40), "later"):
         with consumer.take(timeout=PATIENCE) as job:
             assert job.item == expected
+
     producer.join(PATIENCE)
     with pytest.raises(coord.QueueEmpty):
         retry_until_response(lambda: consumer.take(timeout=0.05))
@@ -37,15 +40,22 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     mail = client.queue("mail", visibility_timeout=0.3, max_attempts=2)
     mail.put("x")
     job = other.queue("mail").take(timeout=PATIENCE)
+
     waiting = in_thread(lambda: mail.take(timeout=PATIENCE))
     wait_for_waiter(client, "line")
+
+    # The consumer loses its lease, so the waiting one gets the job.
     client.lease.revoke(job.lease)
     redelivered = waiting()
     assert redelivered.id == job.id
     assert redelivered.attempts == 2
+
     with pytest.raises(coord.JobLost):
         job.ack()
+
+    # The second attempt is lost too, when its visibility timeout expires.
     assert redelivered.lost.wait(PATIENCE)
+
     with other.queue("mail", backoff=0).take(timeout=PATIENCE) as last:
         assert last.attempts == 3
         info = mail.job(last.id)
@@ -68,11 +78,14 @@ def process_jobs(client: coord.Client) -> int:
         mail.put(number, unique_key=str(number))
     worker = mail.consume(handle, concurrency=200).start()
     mail.join(PATIENCE)
+
     assert worker.stop() is True
     assert worker.error is None
     assert fences.keys() == {(n, 1) for n in range(100)} | {(n, 2) for n in range(0, 100, 10)}
     assert all(fences[n, 1] < fences[n, 2] for n in range(0, 100, 10))
     assert not client.range("coord/queues/mail/unique/", prefix=True).items
+
+    # The jobs of one batch are claimed in one transaction, so they have the same fence.
     return max(Counter(fences.values()).values())
 
 
@@ -98,10 +111,13 @@ def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Cli
     worker = mail.consume(handle).start()
     watches = client._backend._hub._inboxes
     assert running.wait(PATIENCE)
+
     if server_kind != "cluster":  # its faults can fail the probe
         assert (len(watches) > 1) == server_kind.startswith("etcd")  # one watcher is for cancellations
+
     stopping = in_thread(worker.stop)
     until(lambda: len(watches) == 1, "the watch is closed")
+
     may_finish.set()
     stopping()
     until(lambda: not watches, "cancellations are no longer watched")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 import pytest
 
@@ -18,17 +19,19 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
         for _ in range(6):
             calls.acquire(timeout=PATIENCE)
 
-    for join in [in_thread(lambda caller=caller: work(caller)) for caller in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, caller)) for caller in (client, other, client)]
+    for join in joins:
         join()
+
     # 18 calls, 4 of which are available immediately. This lower bound holds however fast the server is.
     assert time.monotonic() - began >= 14 / 40
+
     mails = other.rate_limit("mails", 2, per="1h")
-    assert [mails.try_acquire(), client.rate_limit("mails", 2, per="1h").try_acquire(), mails.try_acquire()] == [
-        True,
-        True,
-        False,
-    ]
+    assert mails.try_acquire() is True
+    assert client.rate_limit("mails", 2, per="1h").try_acquire() is True
+    assert mails.try_acquire() is False
+
     with pytest.raises(coord.WaitTimeout) as caught:
         mails.acquire(timeout=1)
-    assert 0 < caught.value.retry_after <= 1800
+    assert 0 < caught.value.retry_after <= 1800  # one of two per hour
     assert all(item.lease for item in client.scan(""))

@@ -40,6 +40,7 @@ class Listener:
             pass  # the test's client is closed
 
     def assert_received(self, *wanted: tuple[ChangeKind, str]) -> None:
+        """Wait for these changes, and check that they are all the changes so far."""
         until(lambda: len(self.reported) >= len(wanted), f"{wanted}, heard {self.reported}")
         assert self.reported == list(wanted)
 
@@ -54,6 +55,7 @@ def addresses(found: tuple[Instance, ...]) -> list[str]:
 def test_register_update_deregister(client: coord.Client, other: coord.Client) -> None:
     listener = Listener(other, "orders")
     assert other.instances("orders") == ()
+
     with client.register("orders", "a:1", metadata={"v": "1"}, weight=2, zone="z", ttl=TTL) as registration:
         (found,) = other.instances("orders")
         assert found.service == "orders"
@@ -63,8 +65,10 @@ def test_register_update_deregister(client: coord.Client, other: coord.Client) -
         assert found.weight == 2
         assert found.zone == "z"
         listener.assert_received((JOINED, "a:1"))
+
         registration.update(address="a:2", weight=0)
         listener.assert_received((JOINED, "a:1"), (UPDATED, "a:2"))
+
     assert other.instances("orders") == ()
     listener.assert_received((JOINED, "a:1"), (UPDATED, "a:2"), (LEFT, "a:2"))
     assert stored(client) == [], "nothing is left behind"
@@ -107,6 +111,7 @@ async def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess
         with coord.connect(server.endpoint, namespace=prefix) as other:
             listener = Listener(other, "orders")
             listener.assert_received((JOINED, "a:1"))
+
             deadline = time.monotonic() + 3 * TTL
             # The loop is blocked for three times the TTL.
             while time.monotonic() < deadline:
@@ -132,6 +137,7 @@ def test_closing_the_client_ends_its_views(server: ServerProcess, prefix: bytes)
         view = closed_client.discover("orders")
         view.__enter__()
         changes = view.changes()
+
     with pytest.raises(coord.ClosedError):
         next(changes)
     with pytest.raises(coord.ClosedError):

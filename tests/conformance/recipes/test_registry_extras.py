@@ -40,15 +40,18 @@ def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., Se
         ):
             views = (view, config, cache)
             assert not any(copy.stale for copy in views)
+
             server.kill()
             until(lambda: all(copy.stale for copy in views), "they are stale")
             assert not client.health.ok
             assert 0 < view.age < STALE_SECONDS, "the outage must be noticed before the view reaches its maximum age"
             assert addresses(view.instances) == ["a:1"], "what was seen last is still there"
             until(lambda: coord.ConnectionState.LOST in states, "the lease of the registration is lost")
+
             server.start()
             until(lambda: not any(copy.stale for copy in views), "they are up to date again")
             assert client.health.ok
+
     assert states[0] is coord.ConnectionState.CONNECTED
     assert states[-1] is coord.ConnectionState.RECONNECTED
 
@@ -77,6 +80,7 @@ def test_the_command_shows_unhealthy_instances_and_their_processes(
         ["orders", "b", "b:1", "unhealthy", "1", *process.split()],
         ["orders", "c", "c:1", "up", "1"],
     ]
+
     found = json.loads(services("-w", "json"))["instances"]
     assert [(instance["id"], instance["state"], instance["process"]) for instance in found] == [
         ("a", "up", process),

@@ -13,7 +13,10 @@ def test_its_holder_can_reenter_while_others_wait(client: coord.Client, other: c
             assert inner.fence == outer.fence
             assert other.rlock("stock").acquire(blocking=False) is False
             assert other.lock("stock").acquire(blocking=False) is False
+
+        # The outer block still holds the lock, against other clients and other threads.
         outer.put("k", "v")
         assert other.lock("stock").acquire(blocking=False) is False
         assert in_thread(lambda: mine.acquire(blocking=False))() is False
+
     other.lock("stock", timeout=5).acquire().release()

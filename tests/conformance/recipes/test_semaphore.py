@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import coord
 from tests.support.keys import stored
@@ -23,14 +24,18 @@ def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client)
                     inside.append("x")
                     holder_counts.append(len(inside))
                     entered = len(holder_counts)
+
                 if entered <= 2:
                     together.wait(PATIENCE)  # the first two overlap, however late the second arrives
                 worker.get("something")
+
                 with count_lock:
                     inside.pop()
 
-    for join in [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, worker)) for worker in (client, other, client, other, client)]
+    for join in joins:
         join()
+
     assert len(holder_counts) == 15
     assert max(holder_counts) == 2
     assert client.semaphore("pool", 2).contenders() == []
@@ -41,7 +46,9 @@ def test_one_release_admits_several_waiters(client: coord.Client, other: coord.C
         held = client.semaphore("pool", limit, weight=limit).acquire()
         waiting = [in_thread(other.semaphore("pool", limit, timeout=PATIENCE).acquire) for _ in range(3)]
         until(lambda: len(client.semaphore("pool", 1).contenders()) == 4, "all are waiting")
+
         held.release()
         for permit in [join() for join in waiting]:
             permit.release()
+
     assert not stored(client)

@@ -21,8 +21,10 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
         for _ in range(10):
             worker.stm(add, max_attempts=1000, timeout=PATIENCE)
 
-    for join in [in_thread(lambda worker=worker: work(worker)) for worker in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
+    joins = [in_thread(partial(work, worker)) for worker in (client, other, client)]
+    for join in joins:
         join()
+
     assert [item.value for key in ("a", "b") if (item := client.get(key))] == [b"30", b"30"]
 
 
@@ -33,5 +35,6 @@ def test_too_many_keys_are_rejected(client: coord.Client) -> None:
 
     with pytest.raises(coord.UsageError, match="129 keys"):
         client.stm(partial(put, 129))
+
     client.stm(partial(put, 128))
     assert len(client.range("k", prefix=True).items) == 128

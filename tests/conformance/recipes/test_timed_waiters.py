@@ -75,6 +75,7 @@ def test_recipes_with_further_requests_get_no_further_time(
 ) -> None:
     options = {} if recipe == "locks" else {"on_conflict": "wait"}
     holder, waiter = (getattr(client, recipe)("a", timeout=60, **options) for _ in range(2))
+
     with ExitStack() as held:
         held.enter_context(holder)
         time_out_after(monkeypatch, held.close)
