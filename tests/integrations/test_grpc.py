@@ -133,7 +133,7 @@ def test_waiting_for_ready_follows_the_service(
 
 
 @pytest.fixture
-async def unregistered_address(coord_client: coord.Client) -> Iterator[str]:
+def unregistered_address(coord_client: coord.Client) -> Iterator[str]:
     """The address of a running server. The only registered instance of "orders" is another one, which is down."""
     with serving() as address, coord_client.register("orders", NOT_LISTENING):
         yield address
