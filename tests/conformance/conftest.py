@@ -198,7 +198,7 @@ class Tally:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Print the per-server counts and the table of differences."""
+    """Print the per-server counts and, with -v, the table of differences."""
     tally = Tally(terminalreporter.stats)
     if not tally.counts:
         return
@@ -209,6 +209,9 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     for server, outcomes in sorted(tally.counts.items()):
         shown = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
         write_line(f"  {server:8} {shown}")
+
+    if terminalreporter.config.option.verbose <= 0:
+        return
 
     write_line(f"{len(DIFFERENCES)} intended differences (bundled follows the newest etcd):")
     for difference in DIFFERENCES:

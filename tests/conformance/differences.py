@@ -1,8 +1,8 @@
 """Intentional differences between the servers. This table is the only place for expected failures.
 
 The bundled server follows the latest etcd. A test whose result depends on the server takes the expected result from
-this table (the ``expected`` fixture), which is printed at the end of a run. ``CRASH`` marks requests that would crash a
-server. Tests that send them are marked ``unsafe``.
+this table (the ``expected`` fixture), which ``pytest -v`` prints at the end of a run. ``CRASH`` marks requests that
+would crash a server. Tests that send them are marked ``unsafe``.
 """
 
 from __future__ import annotations
