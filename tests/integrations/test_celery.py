@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -77,5 +78,11 @@ def test_beat_survives_server_failures(error, request_name, coord_client, monkey
     until(lambda: beat.tick() is not None and hasattr(beat, "sent"), "a task is sent")
 
 
-def test_nothing_is_connected_to_show_the_scheduler() -> None:
+def test_nothing_is_connected_to_show_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Celery creates a lazy scheduler only to print its name in the banner."""
+    create_client = Mock(side_effect=AssertionError("the scheduler has created a client"))
+    monkeypatch.setattr(coord.Client, "__init__", create_client)
+
     Scheduler(Celery("shop", broker="memory://", set_as_current=False), lazy=True)
+
+    create_client.assert_not_called()  # even if the scheduler has caught the error
