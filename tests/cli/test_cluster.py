@@ -62,12 +62,12 @@ def test_init_accepts_names_and_addresses(capsys):
 
 
 def test_init_fills_an_empty_folder(capsys):
-    assert run_cli(capsys, "cluster", "init", ".", *MEMBERS)[0] == 0
+    assert run_cli(capsys, "cluster", "init", ".", *MEMBERS).code == 0
     assert sorted(path.name for path in Path().iterdir()) == [".gitignore", "a", "b", "c", "ca", "root"]
 
 
 def test_init_warns_of_two_members_and_refuses_one(capsys):
-    assert run_cli(capsys, "cluster", "init", "prod", "a=a")[0] == 2
+    assert run_cli(capsys, "cluster", "init", "prod", "a=a").code == 2
     code, _, err = run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b")
     assert code == 0
     assert "Add a third" in err
@@ -79,11 +79,11 @@ def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
 
     for path in Path("prod").glob("[a-z]*"):
         shutil.rmtree(path)
-    assert run_cli(capsys, "cluster", "init", "prod", *MEMBERS)[0] == 0
+    assert run_cli(capsys, "cluster", "init", "prod", *MEMBERS).code == 0
     assert "*" in ignore.read_text().splitlines()
 
     ignore.unlink()
-    assert run_cli(capsys, "cluster", "add-member", "prod", "d=d")[0] == 0
+    assert run_cli(capsys, "cluster", "add-member", "prod", "d=d").code == 0
     assert ignore.exists() is False
 
 
@@ -165,7 +165,7 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
     edit("abc", {f"{section}.client-cert-auth": False, f"{section}.trusted-ca-file": None})
     edit("abc", {"require-auth": require_auth})
 
-    assert "coord member add https://d:2380" in run_cli(capsys, "cluster", "add-member", "prod", "d=d")[1]
+    assert "coord member add https://d:2380" in run_cli(capsys, "cluster", "add-member", "prod", "d=d").out
     for name in "abcd":
         config = flags.build(from_file(f"prod/{name}/server.yaml"))
         assert config.require_auth is False
@@ -330,7 +330,7 @@ def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys,
 def test_the_last_member_cannot_be_removed(capsys):
     run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     remove = ("--command-timeout=0.05", "cluster", "remove-member", "--yes", "prod")
-    assert [run_cli(capsys, *remove, name)[0] for name in "abc"] == [0, 0, 2]
+    assert [run_cli(capsys, *remove, name).code for name in "abc"] == [0, 0, 2]
     assert_all_files_list("c")
 
 
@@ -399,7 +399,7 @@ def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monk
     before = files()
 
     monkeypatch.setattr(certificates, "_LIFETIME", certificates._CA_LIFETIME * 2)
-    assert run_cli(capsys, "cluster", "renew", "prod")[0] == 0
+    assert run_cli(capsys, "cluster", "renew", "prod").code == 0
     changed = sorted(path for path, content in files().items() if content != before[path])
     assert changed == [Path("prod", name, "tls.crt") for name in ("a", "b", "c", "root")]
 

@@ -85,7 +85,7 @@ def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
 def test_shell_completion(capsys, monkeypatch):
     for name, value in {"_COORD_COMPLETE": "bash_complete", "COMP_WORDS": "coord queue pu", "COMP_CWORD": "2"}.items():
         monkeypatch.setenv(name, value)
-    assert sorted(run_cli(capsys)[1].split()) == ["plain,purge", "plain,put"]
+    assert sorted(run_cli(capsys).out.split()) == ["plain,purge", "plain,put"]
 
 
 @pytest.fixture

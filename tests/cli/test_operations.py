@@ -49,7 +49,7 @@ def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
     lease = client.lease.grant(60).id
     client.put(f"stock/{lease:x}", json.dumps({"host": "\x1b[2J", "pid": 7, "client": "c", "since": 1e99}), lease=lease)
     with client.election("scheduler").lead("cron-1"):
-        assert [line.split() for line in cli("locks")[1].splitlines()[1:]] == [
+        assert [line.split() for line in cli("locks").out.splitlines()[1:]] == [
             ["scheduler", "election", "leads", "cron-1"],
             ["stock", "lock", "holds", r"\x1b[2J", "(pid", "7)"],
         ]
@@ -57,7 +57,7 @@ def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
 
 def test_locks_shows_labels(cli, client):
     with client.lock("stock", label="task-7"):
-        assert [line.split()[-1] for line in cli("locks")[1].splitlines()] == ["LABEL", "task-7"]
+        assert [line.split()[-1] for line in cli("locks").out.splitlines()] == ["LABEL", "task-7"]
 
 
 def test_drain(cli, client):
@@ -66,17 +66,17 @@ def test_drain(cli, client):
         assert code == 0
         assert out == "drained a:1\n"
 
-        assert "up,drained" in cli("services")[1]
-        assert "update" in cli("drain", "list")[1]
-        assert cli("list")[1].split()[2:] == ["service", "orders"]
+        assert "up,drained" in cli("services").out
+        assert "update" in cli("drain", "list").out
+        assert cli("list").out.split()[2:] == ["service", "orders"]
 
-        assert [cli("drain", "remove", "orders", "a:1")[0] for _ in range(2)] == [0, 1]
+        assert [cli("drain", "remove", "orders", "a:1").code for _ in range(2)] == [0, 1]
 
 
 def test_drain_says_that_it_does_not_apply_to_other_layouts(cli, client):
     with client.register("orders", "a:1", layout="go"):
         for output in ("simple", "json"):
-            assert "cannot be drained" in cli("drain", "add", "orders", "a:1", "--reason", "update", "-w", output)[2]
+            assert "cannot be drained" in cli("drain", "add", "orders", "a:1", "--reason", "update", "-w", output).err
 
 
 def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
@@ -84,7 +84,7 @@ def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
     (advice,) = (finding.advice for finding in client.doctor(timeout=PATIENCE) if finding.kind == "queue")
 
     _coord, *arguments = shlex.split(advice.split("`")[1])  # the advice has a command in backticks
-    assert cli(*arguments)[0] == 0
+    assert cli(*arguments).code == 0
     assert not client.queue("--key x").is_paused()
 
 
@@ -94,25 +94,27 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
 
     with pytest.raises(ValueError, match="boom"), mail.take() as job:  # noqa: PT012  # the block fails the job
         process = rf"\S+ \(pid {os.getpid()}\)"
-        assert re.search(rf"{job.id} +1 +\d+ s +{process}", cli("queue", "active", "mail")[1])
-        assert re.search(rf"consumer: {process}\nrunning for: \d+ s", cli("queue", "show", "mail", job.id)[1])
+        assert re.search(rf"{job.id} +1 +\d+ s +{process}", cli("queue", "active", "mail").out)
+        assert re.search(rf"consumer: {process}\nrunning for: \d+ s", cli("queue", "show", "mail", job.id).out)
         raise ValueError("boom")
 
     code, out, _ = cli("doctor")
     assert code == 3
     assert "warning: queue mail: 1 dead job" in out
-    assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail")[1]
-    assert "Traceback (most recent call last)" in cli("queue", "dead", "mail", "-w", "json")[1]
+    assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail").out
+    assert "Traceback (most recent call last)" in cli("queue", "dead", "mail", "-w", "json").out
 
-    shown = cli("queue", "show", "mail", job.id)[1]
+    shown = cli("queue", "show", "mail", job.id).out
     assert all(
         text in shown for text in (r"payload: [/bold]\x1b[2J", f"(pid {os.getpid()})", 'raise ValueError("boom")')
     )
 
-    assert cli("queue", "show", "mail", "other")[0] == 1
-    assert cli("queue", "retry", "mail", "other")[0] == cli("queue", "pause", "misspelled")[0] == 1
+    assert cli("queue", "show", "mail", "other").code == 1
+    assert cli("queue", "retry", "mail", "other").code == cli("queue", "pause", "misspelled").code == 1
 
-    assert cli("queue", "retry", "mail", "--all")[:2] == (0, "retried 1\n")
+    result = cli("queue", "retry", "mail", "--all")
+    assert result.code == 0
+    assert result.out == "retried 1\n"
 
     # A purge must be confirmed on a terminal, or with --yes.
     cli("queue", "pause", "mail")
@@ -123,10 +125,12 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
     assert input() == "y", "piped input must not confirm a purge"
 
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    assert cli("queue", "purge", "mail")[0] == 1  # the answer is "n"
-    assert cli("queue", "list")[1].split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
+    assert cli("queue", "purge", "mail").code == 1  # the answer is "n"
+    assert cli("queue", "list").out.split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
 
-    assert cli("queue", "purge", "mail", "--yes")[:2] == (0, "deleted 1\n")
+    result = cli("queue", "purge", "mail", "--yes")
+    assert result.code == 0
+    assert result.out == "deleted 1\n"
 
 
 def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch):
@@ -179,10 +183,10 @@ def test_jobs(cli, client):
     client.every("0 3 1 1 *", name="report").start(lambda: None)
     until(lambda: client.periodic_job("report").status().schedule, "the job has a leader")
 
-    assert [cli("jobs", verb, "report")[0] for verb in ("pause", "run")] == [0, 0]
-    until(lambda: "done" in cli("jobs", "history", "report")[1], "it has run")
+    assert [cli("jobs", verb, "report").code for verb in ("pause", "run")] == [0, 0]
+    until(lambda: "done" in cli("jobs", "history", "report").out, "it has run")
 
-    (job,) = json.loads(cli("jobs", "list", "-w", "json")[1])["jobs"]
+    (job,) = json.loads(cli("jobs", "list", "-w", "json").out)["jobs"]
     assert job["paused"] is True
     assert job["outcome"] == "done"
     assert job["next_run"] is None
@@ -190,7 +194,7 @@ def test_jobs(cli, client):
 
 def test_the_status_of_a_cluster_fails_if_an_endpoint_belongs_to_another(capsys):
     with EmbeddedServer() as one, EmbeddedServer() as other:
-        assert run_cli(capsys, "--endpoints", one.url, "status", "--cluster")[0] == 0
+        assert run_cli(capsys, "--endpoints", one.url, "status", "--cluster").code == 0
         code, _, err = run_cli(capsys, "--endpoints", f"{one.url},{other.url}", "status", "--cluster")
     assert code == 1
     assert "different clusters" in err
@@ -243,8 +247,8 @@ def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix)
     client.config("/from/").update_stored(texts)
     file = tmp_path / f"app.{suffix}"
 
-    file.write_text(cli("config", "export", "/from/", "--format", suffix)[1], encoding="utf-8")
-    assert cli("config", "apply", "/to/", str(file))[0] == 0
+    file.write_text(cli("config", "export", "/from/", "--format", suffix).out, encoding="utf-8")
+    assert cli("config", "apply", "/to/", str(file)).code == 0
     assert client.config("/to/").stored().texts == texts
 
 
@@ -255,12 +259,12 @@ def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, clien
     config = client.config("/app/")
     file = tmp_path / f"app.{suffix}"
     written = config.update({"value": value, "other": other})
-    file.write_text(cli("config", "export", "/app/", "--format", suffix)[1], encoding="utf-8")
+    file.write_text(cli("config", "export", "/app/", "--format", suffix).out, encoding="utf-8")
 
     for undo in (("rollback", "/app/", str(written.revision)), ("apply", "/app/", str(file), "--prune")):
-        assert cli("config", "set", "/app/", "value/a=edited")[0] == 0
+        assert cli("config", "set", "/app/", "value/a=edited").code == 0
         assert config.update({}).new == {"value": {**value, "a": "edited"}, "other": other}
-        assert cli("config", *undo)[0] == 0
+        assert cli("config", *undo).code == 0
         assert config.update({}).new == {"value": value, "other": other}
 
 
@@ -268,11 +272,13 @@ def test_the_entries_of_a_map_can_be_applied_read_and_removed(cli, client, tmp_p
     file = tmp_path / "app.yaml"
     file.write_text("limits: {/api/orders: 5, ann: 1}")
 
-    assert cli("config", "apply", "/app/", str(file))[0] == 0
-    assert cli("config", "get", "/app/", "limits/ann")[:2] == (0, "1\n")
+    assert cli("config", "apply", "/app/", str(file)).code == 0
+    result = cli("config", "get", "/app/", "limits/ann")
+    assert result.code == 0
+    assert result.out == "1\n"
 
-    assert cli("config", "set", "/app/", "--unset", "limits/ann")[0] == 0
-    assert cli("config", "get", "/app/", "limits/ann")[0] == 1
+    assert cli("config", "set", "/app/", "--unset", "limits/ann").code == 0
+    assert cli("config", "get", "/app/", "limits/ann").code == 1
     assert client.config("/app/").stored().texts == {"limits": '{"/api/orders":5}'}
 
 
@@ -283,7 +289,7 @@ def test_apply_deletes_only_with_prune(cli, client, tmp_path):
     file.write_text("db: {port: 5432}")
     apply = partial(cli, "config", "apply", "/app/", str(file))
 
-    assert apply("--prune", "--dry-run")[1] == "+db/port=5432\n-old=1\n"
+    assert apply("--prune", "--dry-run").out == "+db/port=5432\n-old=1\n"
     assert set(config.stored().texts) == {"old"}
 
     apply()
@@ -292,7 +298,7 @@ def test_apply_deletes_only_with_prune(cli, client, tmp_path):
     apply("--prune")
 
     file.write_text("")
-    assert apply("--prune")[0] == 2
+    assert apply("--prune").code == 2
     assert set(config.stored().texts) == {"db/port"}
 
 
@@ -311,7 +317,7 @@ def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):
     flag = tmp_path / "healthy"
     monkeypatch.setattr("coord.cli.processes.run", command)
     options = ("--check-cmd", f"test -e {flag}", "--check-every", "0.3", "--check-failures", "1")
-    assert cli("register", "orders", "a:1", *options, "--", "server")[0] == 7
+    assert cli("register", "orders", "a:1", *options, "--", "server").code == 7
 
 
 def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypatch):

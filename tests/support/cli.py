@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import pytest
 
 from coord.cli.main import main
 
 
-def run_cli(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
+class CliResult(NamedTuple):
+    """The exit code, standard output and standard error of a command."""
+
+    code: int
+    out: str
+    err: str
+
+
+def run_cli(capsys: pytest.CaptureFixture[str], *words: str) -> CliResult:
     """Run `coord` with these arguments, and return its exit code, standard output and standard error."""
     with pytest.raises(SystemExit) as ended:
         main(words)
@@ -15,4 +25,4 @@ def run_cli(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, 
     written = capsys.readouterr()
     code = ended.value.code
     assert code is None or isinstance(code, int)
-    return code or 0, written.out, written.err
+    return CliResult(code or 0, written.out, written.err)

@@ -50,17 +50,17 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
         with pytest.raises(PermissionDenied):
             client.put("other", "12")
 
-    assert cli("user", "get", "shop", "--detail")[1].split()[3:] == ["shop", "readwrite", "prefix", "shop/"]
-    assert json.loads(cli("user", "list", "-w", "json")[1]) == {"users": ["root", "shop"]}
+    assert cli("user", "get", "shop", "--detail").out.split()[3:] == ["shop", "readwrite", "prefix", "shop/"]
+    assert json.loads(cli("user", "list", "-w", "json").out) == {"users": ["root", "shop"]}
 
-    assert cli("user", "passwd", "shop", "--interactive=false")[0] == 0
-    assert cli("user", "passwd", "shop")[0] == 2, "an empty password is refused"
+    assert cli("user", "passwd", "shop", "--interactive=false").code == 0
+    assert cli("user", "passwd", "shop").code == 2, "an empty password is refused"
 
-    assert cli("role", "revoke-permission", "shop", "shop/", "--prefix=true")[0] == 0
-    assert "permission denied" in cli("--user", "shop:changed", "--namespace", "", "get", "shop/apples")[2]
+    assert cli("role", "revoke-permission", "shop", "shop/", "--prefix=true").code == 0
+    assert "permission denied" in cli("--user", "shop:changed", "--namespace", "", "get", "shop/apples").err
 
-    assert cli("user", "add", "system:node", "--new-user-password", "secret")[0] == 0
-    assert "permission denied" in cli("--user", "system:node", "--password", "secret", "get", "other")[2]
+    assert cli("user", "add", "system:node", "--new-user-password", "secret").code == 0
+    assert "permission denied" in cli("--user", "system:node", "--password", "secret", "get", "other").err
 
     for line in ("user revoke-role shop shop", "role delete shop", "user delete shop", "auth disable"):
         code, _, err = cli(*line.split())
@@ -74,15 +74,15 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
     with coord.connect(url, timeout=30) as client:
         with pytest.raises(SpaceExceeded):
             until(lambda: not client.put("large", bytes(300_000)), "the quota is reached")
-        assert "NOSPACE" in cli("alarm", "list")[1]
+        assert "NOSPACE" in cli("alarm", "list").out
 
         revision = str(client.status().header.revision)
         for program, *words in shell_blocks("operations/server.md", "Keep the database small"):
             if program != "export" and words != ["status"]:  # status fails while there is an alarm
                 assert program == "coord"
-                assert cli(*[revision if word.isdecimal() else word for word in words])[0] == 0
+                assert cli(*[revision if word.isdecimal() else word for word in words]).code == 0
 
-        assert json.loads(cli("alarm", "list", "-w", "json")[1]) == {"alarms": []}
+        assert json.loads(cli("alarm", "list", "-w", "json").out) == {"alarms": []}
         client.put("large", bytes(300_000))
 
 
@@ -90,7 +90,7 @@ def test_member_update(fresh_server, capsys):
     url = fresh_server().endpoint
     with coord.connect(url, timeout=30) as client:
         words = ("member", "update", f"{client.members()[0].id:x}", "--peer-urls=http://127.0.0.1:1")
-        assert run_cli(capsys, "--endpoints", url, *words)[0] == 0
+        assert run_cli(capsys, "--endpoints", url, *words).code == 0
         assert client.members()[0].peer_urls == ("http://127.0.0.1:1",)
 
 
@@ -110,10 +110,10 @@ def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, pre
         assert f"fencing token {held.fence}" in err
         assert "invoices-2/" in err
 
-        assert cli("unlock", "invoices", "--yes", "--fence", str(held.fence + 1))[0] == 1
+        assert cli("unlock", "invoices", "--yes", "--fence", str(held.fence + 1)).code == 1
         assert len(client.lock_graph().locks) == 2
 
-        assert cli("unlock", "invoices", "--yes")[0] == 0
+        assert cli("unlock", "invoices", "--yes").code == 0
         assert not client.lock_graph().locks
 
 
@@ -136,9 +136,9 @@ def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, 
 
 
 def test_queue_put(cli, endpoint, prefix):
-    assert cli("queue", "put", "mail", "{", "--json")[0] == 2
-    text_job = cli("queue", "put", "mail", "12")[1].strip()
-    urgent_json_job = cli("queue", "put", "mail", "12", "--json", "--priority", "0")[1].strip()
+    assert cli("queue", "put", "mail", "{", "--json").code == 2
+    text_job = cli("queue", "put", "mail", "12").out.strip()
+    urgent_json_job = cli("queue", "put", "mail", "12", "--json", "--priority", "0").out.strip()
 
     with coord.connect(endpoint, namespace=prefix) as client:
         for job_id, item in ((urgent_json_job, 12), (text_job, "12")):
@@ -148,15 +148,19 @@ def test_queue_put(cli, endpoint, prefix):
 
 
 def test_queue_discard(cli, endpoint, prefix):
-    first, second = (cli("queue", "put", "mail", "x", "--unique-key", "k")[1].strip() for _ in range(2))
+    first, second = (cli("queue", "put", "mail", "x", "--unique-key", "k").out.strip() for _ in range(2))
     assert first == second
-    assert cli("queue", "discard", "mail", first, "unknown")[:2] == (1, "discarded 1\n")
+    result = cli("queue", "discard", "mail", first, "unknown")
+    assert result.code == 1
+    assert result.out == "discarded 1\n"
 
 
 def test_queue_cancel(cli, endpoint, prefix):
-    job_id = cli("queue", "put", "mail", "x")[1].strip()
-    assert cli("queue", "cancel", "mail", job_id, "unknown")[:2] == (1, "cancelled 1\n")
-    assert f"cancelled job {job_id} of mail" in cli("history", "mail")[1]
+    job_id = cli("queue", "put", "mail", "x").out.strip()
+    result = cli("queue", "cancel", "mail", job_id, "unknown")
+    assert result.code == 1
+    assert result.out == "cancelled 1\n"
+    assert f"cancelled job {job_id} of mail" in cli("history", "mail").out
 
 
 def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefix):
@@ -176,5 +180,5 @@ def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefi
                 assert r"x\x1b]0;" in shown, words
                 assert shown.replace("\n", "").isprintable() is True, words
 
-        assert cli("config", "get", "/app/", "field")[1] == hostile + "\n"
-        assert cli("get", "/app/field", "--print-value-only")[1] == hostile + "\n"
+        assert cli("config", "get", "/app/", "field").out == hostile + "\n"
+        assert cli("get", "/app/field", "--print-value-only").out == hostile + "\n"

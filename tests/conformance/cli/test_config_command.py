@@ -12,23 +12,20 @@ import pydantic
 import pytest
 
 import coord
-from coord.cli.main import main
 from coord.recipes.config.reports import ProcessStatus, _reports_of
+from tests.support.cli import CliResult, run_cli
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-Run = Callable[..., tuple[int, str, str]]
+Run = Callable[..., CliResult]
 
 
 @pytest.fixture
 def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs the command and returns its exit code, stdout and stderr."""
+    """Runs `coord config` and returns its exit code, stdout and stderr."""
 
-    def start(*words: str) -> tuple[int, str, str]:
-        with pytest.raises(SystemExit) as end:
-            main(["config", *words, "--endpoints", server.endpoint, "--namespace", prefix.decode()])
-        captured = capsys.readouterr()  # not capfd: gRPC threads in this process write to stderr too
-        return int(end.value.code or 0), captured.out, captured.err
+    def start(*words: str) -> CliResult:
+        return run_cli(capsys, "config", *words, "--endpoints", server.endpoint, "--namespace", prefix.decode())
 
     return start
 
@@ -70,7 +67,7 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
 
     code, text, _ = run("get", "/app/", "-w", "json")
     assert json.loads(text)["fields"] == {"db/host": "a=b", "level": "debug"}
-    assert json.loads(run("get", "/app/", "level", "-w", "json")[1])["fields"] == {"level": "debug"}
+    assert json.loads(run("get", "/app/", "level", "-w", "json").out)["fields"] == {"level": "debug"}
 
 
 def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> None:
@@ -83,7 +80,7 @@ def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> Non
     code, _, err = run("set", "/app/", "text=6")
     assert code == 1
     assert "not UTF-8" in err
-    assert run("set", "/app/", "text=6", "--unset", "bytes")[0] == 0
+    assert run("set", "/app/", "text=6", "--unset", "bytes").code == 0
 
 
 def test_the_history_is_kept_as_long_as_asked(run: Run, client: coord.Client) -> None:
@@ -137,7 +134,7 @@ def published(client: coord.Client) -> tuple[int, ...]:
 
 def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client, tmp_path: Path) -> None:
     # Before any process runs, nothing validates the value.
-    unchecked = run("set", "/app/", "workers=32")[1].split()[-1]
+    unchecked = run("set", "/app/", "workers=32").out.split()[-1]
     run("set", "/app/", "workers=8")
     (file := tmp_path / "app.toml").write_text("workers = 32")
 
@@ -150,31 +147,38 @@ def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client,
                 code, _, err = run(command, "/app/", argument)
                 assert code == 1
                 assert "workers: Input should be less than or equal to 16 (for old-1, old-2)" in err
-            assert run("get", "/app/")[1] == "workers=8\n"
+            assert run("get", "/app/").out == "workers=8\n"
 
-            assert run("set", "/app/", "region=eu")[::2] == (0, "")
-            assert run("set", "/app/", "wokers=1")[::2] == (
-                0,
-                "coord config: warning: no running process has a field wokers\n",
-            )
-            assert run("set", "/app/", "workers=32", "--force")[0] == 0
+            result = run("set", "/app/", "region=eu")
+            assert result.code == 0
+            assert result.err == ""
+            result = run("set", "/app/", "wokers=1")
+            assert result.code == 0
+            assert result.err == "coord config: warning: no running process has a field wokers\n"
+            assert run("set", "/app/", "workers=32", "--force").code == 0
 
         until(lambda: published(client) == (1, 1), "the old version has stopped")
-        assert run("set", "/app/", "workers=64")[::2] == (0, "")
+        result = run("set", "/app/", "workers=64")
+        assert result.code == 0
+        assert result.err == ""
 
 
 def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) -> None:
     with client.config("/app/", NewModel):
         until(lambda: published(client) == (1, 1), "the process has reported")
         no_effect = "coord config: wokers has no effect on the running processes\n"
-        assert run("set", "/app/", "wokers=5", "--wait", "--force")[::2] == (0, no_effect)
-        err = run("set", "/app/", "wokers=6", "workers=6", "--wait")[2]
+        result = run("set", "/app/", "wokers=5", "--wait", "--force")
+        assert result.code == 0
+        assert result.err == no_effect
+        err = run("set", "/app/", "wokers=6", "workers=6", "--wait").err
         assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in err
 
     code, _, err = run("set", "app", "workers=5")
     assert code == 0
     assert "app/ is a new prefix" in err
-    assert run("set", "app", "workers=6")[::2] == (0, "")
+    result = run("set", "app", "workers=6")
+    assert result.code == 0
+    assert result.err == ""
 
 
 def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, client: coord.Client) -> None:
@@ -183,7 +187,7 @@ def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, c
 
     with client.config("/app/", NewModel, author="late") as late:
         until(lambda: late.status().processes, "the process has reported")
-        assert run("status", "/app/")[1].split()[-3:] == ["late", str(change.revision), "applied"]
+        assert run("status", "/app/").out.split()[-3:] == ["late", str(change.revision), "applied"]
 
 
 def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) -> None:
@@ -207,17 +211,16 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
     ):
         until(lambda: published(client) == (2, 2), "the processes have reported")
 
-        assert run("set", "/app/", "workers=5", "--wait")[::2] == (
-            0,
-            "coord config: applied by 2 of 2 running processes\n",
-        )
+        result = run("set", "/app/", "workers=5", "--wait")
+        assert result.code == 0
+        assert result.err == "coord config: applied by 2 of 2 running processes\n"
         assert new.current.workers == 5
 
         code, _, err = run("set", "/app/", "token=hunter2", "--wait")
         assert code == 1
         assert "rejected by old: token: invalid value" in err
 
-        rows = [line.split() for line in run("status", "/app/")[1].splitlines()[1:]]
+        rows = [line.split() for line in run("status", "/app/").out.splitlines()[1:]]
         assert [[row[0], row[2]] for row in rows] == [["new", "applied"], ["old", "rejected"]]
         assert [finding.message for finding in client.doctor() if finding.check == "config"] == [
             "rejected by old: token: invalid value (value_error)"
