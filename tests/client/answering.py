@@ -50,14 +50,14 @@ class Connection:
         self.ended.release()
 
     def _serve(self) -> None:
-        if not self._server.greets:
-            self._server.gone.acquire()
+        if not self._server.sends_settings:
+            self._server.closing_signal.acquire()
             return None
 
         max_streams = {h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: self._server.max_streams}
         self._h2.local_settings = h2.settings.Settings(client=False, initial_values=max_streams)
         self._h2.initiate_connection()
-        if self._server.goes:
+        if self._server.sends_goaway:
             self._socket.sendall(self._h2.data_to_send() + frame(frames.GOAWAY, 0, 0, bytes(8)))
             return None
 
@@ -75,13 +75,13 @@ class Connection:
             try:
                 events = self._h2.receive_data(data)
             except h2.exceptions.ProtocolError:
-                return self.nonsense()
+                return self.send_invalid_frame()
 
             self.given_up += [event.stream_id for event in events if isinstance(event, h2.events.StreamReset)]
             for event in events:
                 if isinstance(event, h2.events.DataReceived) and event.stream_id not in self.given_up:
                     self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-                    if self._server.converses:
+                    if self._server.answers_each_message:
                         self.requests += 1
                         self._server.answer(self, event.stream_id)
                 elif isinstance(event, h2.events.StreamEnded) and event.stream_id not in self.given_up:
@@ -115,7 +115,7 @@ class Connection:
         """Reject a request as unprocessed."""
         self._h2.reset_stream(stream_id, h2.errors.ErrorCodes.REFUSED_STREAM)
 
-    def nonsense(self) -> None:
+    def send_invalid_frame(self) -> None:
         """Send an invalid frame, if the client is still connected."""
         with contextlib.suppress(OSError):
             self._socket.sendall(self._h2.data_to_send() + b"\xff" * 9)
@@ -148,9 +148,9 @@ class Answering:
 
     Attributes:
         answer: Called with each request's connection and stream. By default, no response is sent.
-        greets: If False, accept connections but send nothing.
-        goes: If True, send GOAWAY along with the preface.
-        converses: If True, respond to each message instead of waiting for the end of the request.
+        sends_settings: If False, accept connections but send nothing.
+        sends_goaway: If True, send GOAWAY along with the preface.
+        answers_each_message: If True, respond to each message instead of waiting for the end of the request.
         deaf: If True, discard all input.
         max_streams: Maximum concurrent calls per connection.
         asked: Signaled after each request and each cancellation.
@@ -161,13 +161,15 @@ class Answering:
         self, answer: Callable[[Connection, int], object] = Connection.say, *, tls: ssl.SSLContext | None = None
     ) -> None:
         self.answer = answer
-        self.greets = True
-        self.goes = self.deaf = self.converses = False
+        self.sends_settings = True
+        self.sends_goaway = False
+        self.answers_each_message = False
+        self.deaf = False
         self.max_streams = 100
         self.asked = Mailbox()
 
         self.connections: list[Connection] = []
-        self.gone = threading.Semaphore(0)
+        self.closing_signal = threading.Semaphore(0)
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._tls = tls
@@ -187,7 +189,7 @@ class Answering:
         self._threads[0].join()
 
         for _ in self.connections:
-            self.gone.release()
+            self.closing_signal.release()
         for sock in self._sockets:
             _shut(sock)
         for thread in self._threads:

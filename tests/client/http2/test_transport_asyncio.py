@@ -77,7 +77,7 @@ async def test_a_connection_that_the_server_closed_is_replaced(server: Answering
 async def test_a_server_that_accepts_connections_but_sends_no_settings(
     server: Answering, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server.greets = False
+    server.sends_settings = False
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.3)
 
     with pytest.raises(TransportError, match="not established in time") as caught:
@@ -147,7 +147,7 @@ async def test_a_connection_that_was_idle_for_long_is_replaced(server: Answering
 
 
 async def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Answering, pool: AsyncPool) -> None:
-    server.goes = True
+    server.sends_goaway = True
 
     for result in await asyncio.gather(call(pool, seconds=None), call(pool), return_exceptions=True):
         assert isinstance(result, TransportError)
@@ -252,7 +252,7 @@ async def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool:
 
 
 async def test_closing_the_pool_fails_calls_that_wait_for_a_connection(server: Answering, pool: AsyncPool) -> None:
-    server.greets = False
+    server.sends_settings = False
 
     tasks = [asyncio.create_task(call(pool)) for _ in range(2)]
     while not server.connections:  # noqa: ASYNC110 - there is no event to wait for

@@ -124,7 +124,7 @@ def test_a_server_that_accepts_connections_but_sends_no_settings(
     server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
-    server.greets = False
+    server.sends_settings = False
 
     with pytest.raises(TransportError, match="does not respond") as caught:
         call(pool, seconds=None)
@@ -134,7 +134,7 @@ def test_a_server_that_accepts_connections_but_sends_no_settings(
 
 def test_requests_share_an_open_stream(server: Answering, pool: Pool) -> None:
     """The stream stays open. If the server has restarted since, the next request opens a new one."""
-    server.converses = True
+    server.answers_each_message = True
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"%d" % connection.requests)
 
     def call_on_stream(metadata: Any = ()) -> Any:
@@ -216,7 +216,7 @@ def test_a_response_is_not_lost_with_the_connection(server: Answering, pool: Poo
 
     def answer(connection: Connection, stream_id: int) -> None:
         connection.say(stream_id, b"yes")
-        connection.nonsense()
+        connection.send_invalid_frame()
 
     server.answer = answer
     for _ in range(3):
@@ -245,7 +245,7 @@ def test_a_timeout_set_by_the_application(server: Answering, pool: Pool, seconds
 
 def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Answering, pool: Pool) -> None:
     """Requests sent after the GOAWAY never get a response."""
-    server.goes = True
+    server.sends_goaway = True
     with pytest.raises(TransportError, match="no more requests") as caught:
         call(pool)
     assert not caught.value.sent
