@@ -37,7 +37,7 @@ def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: C
     client._commit = lossy  # type: ignore[method-assign]  # stands in for the network
 
 
-def place_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
+def sandbox_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
     """Return a sandbox whose virtual clock also drives `time.time`."""
     sandbox = Sandbox()
     monkeypatch.setattr("time.time", lambda: 1_700_000_000.0 + sandbox.clock.now())

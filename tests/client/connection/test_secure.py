@@ -24,7 +24,7 @@ from coord._core.clock import now
 from coord._wire import frames, statuses
 from coord._wire.frames import frame
 from coord.errors import UsageError
-from tests.client.answering import Answering, Connection
+from tests.client.scripted_server import Connection, ScriptedServer
 from tests.support.authority import Authority
 from tests.support.waiting import in_thread
 
@@ -64,8 +64,8 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @contextmanager
 def serving(
-    certificate: tuple[Path, Path], *, clients: Path | None = None, answer: Any = Connection.say
-) -> Iterator[Answering]:
+    certificate: tuple[Path, Path], *, clients: Path | None = None, answer: Any = Connection.reply
+) -> Iterator[ScriptedServer]:
     """A server that presents `certificate` and requires client certificates issued by `clients`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*certificate)
@@ -73,7 +73,7 @@ def serving(
     if clients is not None:
         context.load_verify_locations(clients)
         context.verify_mode = ssl.CERT_REQUIRED
-    server = Answering(answer, tls=context)
+    server = ScriptedServer(answer, tls=context)
     try:
         yield server
     finally:
@@ -91,7 +91,7 @@ def test_calls(ask: Send, authority: Authority) -> None:
     with serving(
         authority.issue("server"),
         clients=authority.ca,
-        answer=lambda connection, stream_id: connection.say(stream_id, b"x" * 300_000),
+        answer=lambda connection, stream_id: connection.reply(stream_id, b"x" * 300_000),
     ) as server:
         for tls in (from_files, from_bytes):
             assert ask(server.endpoint, tls, b"y" * 60_000) == b"x" * 300_000
@@ -119,7 +119,7 @@ def test_rejected_certificates(ask: Send, authority: Authority, mistake: str, me
 
 
 def test_a_server_without_tls(ask: Send) -> None:
-    server = Answering()
+    server = ScriptedServer()
     with pytest.raises(TransportError, match="does not speak TLS; use http://"):
         ask(Endpoint(server.address, secure=True), None, b"")
     server.close()

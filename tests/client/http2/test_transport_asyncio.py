@@ -18,7 +18,7 @@ from coord._client.http2.transport_asyncio import AsyncOpenCall, AsyncPool
 from coord._core.clock import now
 from coord._wire import error_mapping, statuses
 from coord.errors import ClosedError
-from tests.client.answering import Answering, Connection
+from tests.client.scripted_server import Connection, ScriptedServer
 
 SECONDS = 20.0
 
@@ -26,14 +26,14 @@ pytestmark = pytest.mark.timeout(SECONDS)
 
 
 @pytest.fixture
-def server() -> Iterator[Answering]:
-    server = Answering()
+def server() -> Iterator[ScriptedServer]:
+    server = ScriptedServer()
     yield server
     server.close()
 
 
 @asynccontextmanager
-async def checked_pool(server: Answering) -> AsyncIterator[AsyncPool]:
+async def checked_pool(server: ScriptedServer) -> AsyncIterator[AsyncPool]:
     """Open a pool, and check that no task is left after it is closed."""
     pool = AsyncPool(server.endpoint)
     try:
@@ -46,7 +46,7 @@ async def checked_pool(server: Answering) -> AsyncIterator[AsyncPool]:
 
 
 @pytest.fixture
-async def pool(server: Answering) -> AsyncIterator[AsyncPool]:
+async def pool(server: ScriptedServer) -> AsyncIterator[AsyncPool]:
     async with checked_pool(server) as pool:
         yield pool
 
@@ -55,9 +55,9 @@ async def call(pool: AsyncPool, message: bytes = b"", seconds: float | None = SE
     return await pool.call("/service/Method", message, None if seconds is None else now() + seconds, ())
 
 
-async def wait_for_request(server: Answering) -> None:
+async def wait_for_request(server: ScriptedServer) -> None:
     """Wait until the server has received something."""
-    assert await asyncio.to_thread(server.asked.wait, SECONDS)
+    assert await asyncio.to_thread(server.activity.wait, SECONDS)
 
 
 def never_respond(_connection: Connection, _stream_id: int) -> None:
@@ -65,7 +65,7 @@ def never_respond(_connection: Connection, _stream_id: int) -> None:
 
 
 @pytest.mark.linux
-async def test_a_connection_that_the_server_closed_is_replaced(server: Answering, pool: AsyncPool) -> None:
+async def test_a_connection_that_the_server_closed_is_replaced(server: ScriptedServer, pool: AsyncPool) -> None:
     await call(pool)
     server.connections[0].end()
     assert server.connections[0].ended.acquire(timeout=SECONDS)  # the loop has not polled since
@@ -75,7 +75,7 @@ async def test_a_connection_that_the_server_closed_is_replaced(server: Answering
 
 
 async def test_a_server_that_accepts_connections_but_sends_no_settings(
-    server: Answering, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.sends_settings = False
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.3)
@@ -88,7 +88,7 @@ async def test_a_server_that_accepts_connections_but_sends_no_settings(
         assert "does not respond" in str(result)
 
 
-async def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering, pool: AsyncPool) -> None:
+async def test_a_slow_call_does_not_affect_a_concurrent_one(server: ScriptedServer, pool: AsyncPool) -> None:
     """Other calls still get their responses, and the next call reuses the connection."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
@@ -103,19 +103,19 @@ async def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering, p
 
     # Wait until the server has seen the cancellation of the call that timed out.
     connection, stream_id = waiting[0]
-    while not connection.given_up:
+    while not connection.cancelled_streams:
         await wait_for_request(server)
 
-    server.answer = Connection.say
+    server.answer = Connection.reply
     assert await call(pool) == b""
 
-    connection.say(stream_id)
+    connection.reply(stream_id)
     connection.send()
     assert await concurrent == b""
     assert len(server.connections) == 1
 
 
-async def test_a_call_continues_on_a_dropped_connection(server: Answering, pool: AsyncPool) -> None:
+async def test_a_call_continues_on_a_dropped_connection(server: ScriptedServer, pool: AsyncPool) -> None:
     """The stream may finish, which closes the connection. Closing the pool also ends it."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
@@ -127,7 +127,7 @@ async def test_a_call_continues_on_a_dropped_connection(server: Answering, pool:
         pool.drop_idle()
 
     connection, stream_id = waiting[0]
-    connection.say(stream_id)
+    connection.reply(stream_id)
     connection.send()
     assert await tasks[0] == b""
     assert await asyncio.to_thread(connection.ended.acquire, timeout=SECONDS)
@@ -137,7 +137,7 @@ async def test_a_call_continues_on_a_dropped_connection(server: Answering, pool:
         await tasks[1]
 
 
-async def test_a_connection_that_was_idle_for_long_is_replaced(server: Answering, pool: AsyncPool) -> None:
+async def test_a_connection_that_was_idle_for_long_is_replaced(server: ScriptedServer, pool: AsyncPool) -> None:
     await call(pool)
     assert pool._connection is not None
 
@@ -146,7 +146,7 @@ async def test_a_connection_that_was_idle_for_long_is_replaced(server: Answering
     assert len(server.connections) == 2
 
 
-async def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Answering, pool: AsyncPool) -> None:
+async def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: ScriptedServer, pool: AsyncPool) -> None:
     server.sends_goaway = True
 
     for result in await asyncio.gather(call(pool, seconds=None), call(pool), return_exceptions=True):
@@ -154,7 +154,9 @@ async def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Ans
         assert not result.sent
 
 
-async def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answering, pool: AsyncPool) -> None:
+async def test_a_connection_that_ends_before_the_call_that_waited_for_it(
+    server: ScriptedServer, pool: AsyncPool
+) -> None:
     """Regression: the request was assigned to a connection with no reader, and hung forever."""
     await pool.connect(None)
     assert pool._connection is not None
@@ -165,11 +167,11 @@ async def test_a_connection_that_ends_before_the_call_that_waited_for_it(server:
     assert not caught.value.sent
 
 
-async def test_a_response_before_a_connection_that_broke(server: Answering, pool: AsyncPool) -> None:
+async def test_a_response_before_a_connection_that_broke(server: ScriptedServer, pool: AsyncPool) -> None:
     """A later send failure must not discard the response."""
 
     def answer(connection: Connection, stream_id: int) -> None:
-        connection.say(stream_id, b"yes")
+        connection.reply(stream_id, b"yes")
         connection.send()
         connection.reset()
 
@@ -187,9 +189,9 @@ async def test_a_response_before_a_connection_that_broke(server: Answering, pool
 
 
 @pytest.mark.linux
-async def test_a_response_that_came_while_the_loop_was_blocked(server: Answering, pool: AsyncPool) -> None:
+async def test_a_response_that_came_while_the_loop_was_blocked(server: ScriptedServer, pool: AsyncPool) -> None:
     """The loop reads part of the data, then checks the clock."""
-    server.answer = lambda connection, stream_id: connection.say(stream_id, b"x" * 4_000_000)
+    server.answer = lambda connection, stream_id: connection.reply(stream_id, b"x" * 4_000_000)
 
     await pool.connect(None)
     task = asyncio.create_task(call(pool, seconds=0.1))
@@ -199,23 +201,25 @@ async def test_a_response_that_came_while_the_loop_was_blocked(server: Answering
 
 
 @pytest.mark.usefixtures("pool")  # for its check of leaked tasks
-async def test_a_garbage_collected_pool_closes_its_connection(server: Answering) -> None:
+async def test_a_garbage_collected_pool_closes_its_connection(server: ScriptedServer) -> None:
     pool = AsyncPool(server.endpoint)
     await call(pool)
     del pool
     assert await asyncio.to_thread(server.connections[0].ended.acquire, timeout=SECONDS)
 
 
-async def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(server: Answering, pool: AsyncPool) -> None:
+async def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(
+    server: ScriptedServer, pool: AsyncPool
+) -> None:
     await call(pool)
-    server.deaf = True
+    server.discards_input = True
     with pytest.raises(TransportError) as caught:
         await call(pool, b"x" * (1 << 20), seconds=0.1)
     assert not caught.value.sent
 
 
 async def test_a_slow_server_that_answers_pings_is_waited_for(
-    server: Answering, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     server.answer = never_respond
@@ -225,20 +229,20 @@ async def test_a_slow_server_that_answers_pings_is_waited_for(
 
 
 async def test_a_server_that_ignores_pings_is_unavailable(
-    server: Answering, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
 
     await call(pool)
-    server.deaf = True
+    server.discards_input = True
 
     with pytest.raises(TransportError, match="stopped responding") as caught:
         await call(pool, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
 
 
-async def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool: AsyncPool) -> None:
+async def test_closing_the_pool_fails_calls_in_progress(server: ScriptedServer, pool: AsyncPool) -> None:
     server.answer = never_respond
 
     task = asyncio.create_task(call(pool, seconds=None))
@@ -251,7 +255,7 @@ async def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool:
         await call(pool)
 
 
-async def test_closing_the_pool_fails_calls_that_wait_for_a_connection(server: Answering, pool: AsyncPool) -> None:
+async def test_closing_the_pool_fails_calls_that_wait_for_a_connection(server: ScriptedServer, pool: AsyncPool) -> None:
     server.sends_settings = False
 
     tasks = [asyncio.create_task(call(pool)) for _ in range(2)]
@@ -264,7 +268,7 @@ async def test_closing_the_pool_fails_calls_that_wait_for_a_connection(server: A
 
 
 @pytest.mark.parametrize("closed", [False, True])
-def test_a_loop_that_ends_first(server: Answering, closed: bool) -> None:
+def test_a_loop_that_ends_first(server: ScriptedServer, closed: bool) -> None:
     """This happens with a loop's default client. asyncio's own transports emit a warning in that case."""
     pool = AsyncPool(server.endpoint)
     asyncio.run(call(pool))
@@ -276,7 +280,7 @@ def test_a_loop_that_ends_first(server: Answering, closed: bool) -> None:
 
 
 def test_a_refused_connection_is_unreached_and_logs_nothing(
-    server: Answering, caplog: pytest.LogCaptureFixture
+    server: ScriptedServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
         async with checked_pool(server):  # for its check of leaked tasks
@@ -291,7 +295,7 @@ def test_a_refused_connection_is_unreached_and_logs_nothing(
 
 
 @pytest.mark.linux
-async def test_a_call_that_is_cancelled_at_any_moment(server: Answering, pool: AsyncPool) -> None:
+async def test_a_call_that_is_cancelled_at_any_moment(server: ScriptedServer, pool: AsyncPool) -> None:
     """The server is notified, the next call works, and no connecting task is leaked."""
     for attempt in range(200):
         if attempt % 20 == 0:

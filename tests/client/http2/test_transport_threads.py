@@ -25,8 +25,8 @@ from coord._core import fork, waiting
 from coord._core.clock import now
 from coord._wire import statuses
 from coord.errors import ClosedError
-from tests.client.answering import Answering, Connection
 from tests.client.interrupts import everywhere
+from tests.client.scripted_server import Connection, ScriptedServer
 
 PATH = "/service/Method"
 
@@ -36,14 +36,14 @@ def never_respond(_connection: Connection, _stream_id: int) -> None:
 
 
 @pytest.fixture
-def server() -> Iterator[Answering]:
-    server = Answering()
+def server() -> Iterator[ScriptedServer]:
+    server = ScriptedServer()
     yield server
     server.close()
 
 
 @pytest.fixture
-def pool(server: Answering) -> Iterator[Pool]:
+def pool(server: ScriptedServer) -> Iterator[Pool]:
     pool = Pool(server.endpoint)
     yield pool
     pool.close()
@@ -79,13 +79,13 @@ class CallThread:
         return self.answer
 
 
-def test_threads_have_connections_of_their_own(server: Answering, pool: Pool) -> None:
+def test_threads_have_connections_of_their_own(server: ScriptedServer, pool: Pool) -> None:
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
     both = [CallThread(pool), CallThread(pool)]
     while len(waiting) < 2:
-        assert server.asked.wait(20)
+        assert server.activity.wait(20)
     assert len(server.connections) == 2
 
     for connection, _ in waiting:
@@ -93,7 +93,7 @@ def test_threads_have_connections_of_their_own(server: Answering, pool: Pool) ->
     assert [thread.end().sent for thread in both] == [True, True]
 
 
-def test_idle_connections_are_closed_and_not_reused(server: Answering, pool: Pool) -> None:
+def test_idle_connections_are_closed_and_not_reused(server: ScriptedServer, pool: Pool) -> None:
     """A burst must not leak connections, and middleboxes silently drop idle ones."""
     # Five idle connections, of which only the last has been used recently.
     connections = [pool._connect(now() + 20) for _ in range(5)]
@@ -110,7 +110,7 @@ def test_idle_connections_are_closed_and_not_reused(server: Answering, pool: Poo
     assert len(server.connections) == 6
 
 
-def test_a_connection_that_the_server_closed_is_replaced(server: Answering, pool: Pool) -> None:
+def test_a_connection_that_the_server_closed_is_replaced(server: ScriptedServer, pool: Pool) -> None:
     """A request sent on such a connection would have an unknown outcome."""
     call(pool)
     server.connections[0].end()
@@ -121,7 +121,7 @@ def test_a_connection_that_the_server_closed_is_replaced(server: Answering, pool
 
 
 def test_a_server_that_accepts_connections_but_sends_no_settings(
-    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
     server.sends_settings = False
@@ -132,10 +132,10 @@ def test_a_server_that_accepts_connections_but_sends_no_settings(
     assert not pool._open_connections()
 
 
-def test_requests_share_an_open_stream(server: Answering, pool: Pool) -> None:
+def test_requests_share_an_open_stream(server: ScriptedServer, pool: Pool) -> None:
     """The stream stays open. If the server has restarted since, the next request opens a new one."""
     server.answers_each_message = True
-    server.answer = lambda connection, stream_id: connection.respond(stream_id, b"%d" % connection.requests)
+    server.answer = lambda connection, stream_id: connection.send_message(stream_id, b"%d" % connection.requests)
 
     def call_on_stream(metadata: Any = ()) -> Any:
         return pool.call_on_stream(PATH, b"", now() + 20, metadata)
@@ -152,19 +152,19 @@ def test_requests_share_an_open_stream(server: Answering, pool: Pool) -> None:
     with pytest.raises(TransportError, match="Deadline"):
         pool.call_on_stream(PATH, b"", now() + 0.05, ())
 
-    server.answer = lambda connection, stream_id: connection.respond(stream_id, b"after")
+    server.answer = lambda connection, stream_id: connection.send_message(stream_id, b"after")
     assert call_on_stream() == b"after"
 
 
 def test_a_stream_whose_reader_is_woken_all_the_time(
-    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: while threads waiting for locks kept sending requests, a frozen server went undetected."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
     waker = Waker()
     call(pool)
-    server.deaf = True
+    server.discards_input = True
     stream = pool.stream(PATH, None, now() + 20, (), waker)
 
     def read() -> None:
@@ -176,7 +176,7 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
         read()
 
 
-def test_a_timeout_closes_the_connection(server: Answering, pool: Pool) -> None:
+def test_a_timeout_closes_the_connection(server: ScriptedServer, pool: Pool) -> None:
     server.answer = never_respond
 
     with pytest.raises(TransportError, match="Deadline") as caught:
@@ -187,15 +187,15 @@ def test_a_timeout_closes_the_connection(server: Answering, pool: Pool) -> None:
     assert not pool._open_connections(), "the connection must be closed to cancel the call on the server"
 
 
-def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(server: Answering, pool: Pool) -> None:
+def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(server: ScriptedServer, pool: Pool) -> None:
     call(pool)
-    server.deaf = True
+    server.discards_input = True
     with pytest.raises(TransportError) as caught:
         call(pool, b"x" * (16 << 20), seconds=0.1)
     assert not caught.value.sent
 
 
-def test_a_timeout_closes_no_other_connection(server: Answering, pool: Pool) -> None:
+def test_a_timeout_closes_no_other_connection(server: ScriptedServer, pool: Pool) -> None:
     """Regression: each timeout made every thread open a new connection to the overloaded server."""
     connections = [pool._connect(now() + 20) for _ in range(5)]
     for connection in connections:
@@ -205,17 +205,17 @@ def test_a_timeout_closes_no_other_connection(server: Answering, pool: Pool) -> 
     with pytest.raises(TransportError):
         call(pool, seconds=0.05)
 
-    server.answer = Connection.say
+    server.answer = Connection.reply
     pool.connect(None)
     assert len(pool._idle) == 4
     assert len(server.connections) == 5
 
 
-def test_a_response_is_not_lost_with_the_connection(server: Answering, pool: Pool) -> None:
+def test_a_response_is_not_lost_with_the_connection(server: ScriptedServer, pool: Pool) -> None:
     """The client's reply to a later PING may hit a closed connection."""
 
     def answer(connection: Connection, stream_id: int) -> None:
-        connection.say(stream_id, b"yes")
+        connection.reply(stream_id, b"yes")
         connection.send_invalid_frame()
 
     server.answer = answer
@@ -225,7 +225,7 @@ def test_a_response_is_not_lost_with_the_connection(server: Answering, pool: Poo
 
 
 @pytest.mark.parametrize("seconds", [None, 20])
-def test_a_timeout_set_by_the_application(server: Answering, pool: Pool, seconds: float | None) -> None:
+def test_a_timeout_set_by_the_application(server: ScriptedServer, pool: Pool, seconds: float | None) -> None:
     """Regression: signal handlers often raise TimeoutError, an OSError, which was mistaken for a socket error."""
     server.answer = never_respond
 
@@ -243,7 +243,7 @@ def test_a_timeout_set_by_the_application(server: Answering, pool: Pool, seconds
     assert not pool._open_connections()
 
 
-def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Answering, pool: Pool) -> None:
+def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: ScriptedServer, pool: Pool) -> None:
     """Requests sent after the GOAWAY never get a response."""
     server.sends_goaway = True
     with pytest.raises(TransportError, match="no more requests") as caught:
@@ -252,7 +252,7 @@ def test_goaway_right_after_the_settings_fails_calls_as_unsent(server: Answering
 
 
 def test_a_request_that_was_sent_completely_counts_as_sent(
-    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: the last send may be a PING reply that fails. The write was then applied three times."""
     send = PooledConnection.send
@@ -270,7 +270,7 @@ def test_a_request_that_was_sent_completely_counts_as_sent(
     assert caught.value.sent
 
 
-def test_endless_pings_do_not_postpone_the_timeout(server: Answering, pool: Pool) -> None:
+def test_endless_pings_do_not_postpone_the_timeout(server: ScriptedServer, pool: Pool) -> None:
     def ping_forever(connection: Connection, _stream_id: int) -> None:
         while connection.ping():
             pass
@@ -281,7 +281,7 @@ def test_endless_pings_do_not_postpone_the_timeout(server: Answering, pool: Pool
 
 
 def test_a_slow_server_that_answers_pings_is_waited_for(
-    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
@@ -291,13 +291,13 @@ def test_a_slow_server_that_answers_pings_is_waited_for(
 
 
 def test_a_server_that_ignores_pings_is_unavailable(
-    server: Answering, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call(pool)
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.05)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 1000)  # the keepalive itself must end the poll
-    server.deaf = True
+    server.discards_input = True
 
     with pytest.raises(TransportError, match="stopped responding") as caught:
         call(pool, seconds=None)
@@ -316,10 +316,10 @@ def test_a_server_that_takes_no_more_data(monkeypatch: pytest.MonkeyPatch) -> No
         connection.send(bytes(1 << 24), now() + 20)
 
 
-def test_closing_the_pool_fails_calls_in_progress(server: Answering, pool: Pool) -> None:
+def test_closing_the_pool_fails_calls_in_progress(server: ScriptedServer, pool: Pool) -> None:
     server.answer = never_respond
     waiting_call = CallThread(pool, seconds=None)
-    assert server.asked.wait(20)
+    assert server.activity.wait(20)
 
     pool.close()
     assert isinstance(waiting_call.end(), TransportError)
@@ -335,7 +335,7 @@ def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_call_during_another(server: Answering) -> None:
+def test_a_call_during_another(server: ScriptedServer) -> None:
     """A signal handler that uses the client."""
     for interrupt in everywhere(transport_threads):
         pool = Pool(server.endpoint)
@@ -348,7 +348,7 @@ def test_a_call_during_another(server: Answering) -> None:
 # An interrupt between creating a socket and storing it leaves the unconnected socket to its finalizer.
 @pytest.mark.filterwarnings(r"ignore:unclosed .*laddr=\('0.0.0.0', 0\):ResourceWarning")
 @pytest.mark.slow
-def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> None:
+def test_an_interrupt_anywhere_leaves_no_connection_open(server: ScriptedServer) -> None:
     def interrupted() -> None:
         raise InterruptedByTest
 
@@ -367,7 +367,7 @@ def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> N
 
 
 @pytest.mark.slow
-def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
+def test_a_pool_that_is_closed_during_a_call(server: ScriptedServer) -> None:
     for interrupt in everywhere(Pool, PooledConnection):
         pool = Pool(server.endpoint)
 
@@ -382,7 +382,7 @@ def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
         assert not pool._open_connections()
 
 
-def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Answering, pool: Pool) -> None:
+def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: ScriptedServer, pool: Pool) -> None:
     server.answer = never_respond
     connection = pool._connect(None)
     duplicate = os.dup(connection._socket.fileno())
@@ -393,7 +393,7 @@ def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Answ
     assert ended
 
 
-def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_that_is_forked_during_a_call(server: ScriptedServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child forked by a signal handler must not read its parent's response or close the connection."""
     pool = Pool(server.endpoint)
     connection = pool._connect(None)
@@ -410,7 +410,7 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
     os.close(duplicate)
 
 
-def test_a_broken_connection_sends_no_signal(server: Answering, pool: Pool) -> None:
+def test_a_broken_connection_sends_no_signal(server: ScriptedServer, pool: Pool) -> None:
     """Some programs let SIGPIPE kill them so that they exit quietly when their output is closed."""
     connection = pool._connect(None)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # a blocked signal stays pending even if it is ignored

@@ -19,7 +19,7 @@ import pytest
 
 import coord
 from coord.errors import Unavailable
-from tests.client.answering import Answering, Connection
+from tests.client.scripted_server import Connection, ScriptedServer
 from tests.conftest import make_server
 from tests.e2e.server.proxies import CONFIGURED, NGINX_MAIN, proxied
 from tests.support.both_apis import APIS, Api, as_async, iterate, next_item, resolve, run_with_client, sleep
@@ -121,7 +121,7 @@ def test_etcds_proxy_resumes_a_watch_after_a_restart_of_the_server(tmp_path: Pat
 
 def test_a_write_is_not_sent_while_a_proxy_has_no_server(api: Api) -> None:
     """Otherwise the call would fail immediately with an unknown outcome."""
-    proxy = Answering(Connection.bad_gateway)
+    proxy = ScriptedServer(Connection.bad_gateway)
     try:
         with api.connect(proxy.address) as client:
             for call in (partial(client.get, "key"), partial(client.put, "key", "value")):

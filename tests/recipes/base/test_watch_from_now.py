@@ -18,7 +18,7 @@ from coord._core.waiting import Listen
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, WaitTimeout
 from coord.ops import Delete, Get, Put, Txn
 from coord.types import Barrier
-from tests.recipes.faults import place_with_wall_clock
+from tests.recipes.faults import sandbox_with_wall_clock
 from tests.simulation.recipes.simulator.watch import SimWatcher
 from tests.support import blocked_calls
 from tests.support.blocked_calls import TIMEOUT, Blocked, Prepare, commit
@@ -126,7 +126,7 @@ class ScriptedBackend(DirectBackend):
 
 @pytest.fixture
 def sandbox(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
-    return place_with_wall_clock(monkeypatch)
+    return sandbox_with_wall_clock(monkeypatch)
 
 
 @pytest.fixture
@@ -271,7 +271,7 @@ def test_old_events_from_a_lagging_member_are_ignored(
 def test_only_a_store_that_has_moved_costs_a_request(monkeypatch: pytest.MonkeyPatch, prepare: Prepare) -> None:
     def count_requests(*, moves: bool, lag: int = 0) -> int:
         """Count the requests of a blocked call. If `moves`, an unrelated write precedes the watch's confirmation."""
-        sandbox = place_with_wall_clock(monkeypatch)
+        sandbox = sandbox_with_wall_clock(monkeypatch)
         client = ScriptedBackend(sandbox)
         blocked = prepare(client, sandbox.client())
         client.script.behind = lag

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.recipes.faults import place_with_wall_clock
+from tests.recipes.faults import sandbox_with_wall_clock
 from tests.support.direct_backend import Sandbox
 
 
 @pytest.fixture
 def sandbox(monkeypatch: pytest.MonkeyPatch) -> Sandbox:
-    return place_with_wall_clock(monkeypatch)
+    return sandbox_with_wall_clock(monkeypatch)

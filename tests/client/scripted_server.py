@@ -29,13 +29,13 @@ class Connection:
 
     Attributes:
         requests: Number of complete requests received.
-        given_up: Streams that the client has cancelled.
+        cancelled_streams: Streams that the client has cancelled.
         ended: Released when the connection closes.
     """
 
-    def __init__(self, server: Answering, client: socket.socket) -> None:
+    def __init__(self, server: ScriptedServer, client: socket.socket) -> None:
         self.requests = 0
-        self.given_up: list[int] = []
+        self.cancelled_streams: list[int] = []
         self.ended = threading.Semaphore(0)
         self._server = server
         self._streams: set[int] = set()
@@ -70,28 +70,28 @@ class Connection:
             if not data:
                 return None
 
-            if self._server.deaf:
+            if self._server.discards_input:
                 continue
             try:
                 events = self._h2.receive_data(data)
             except h2.exceptions.ProtocolError:
                 return self.send_invalid_frame()
 
-            self.given_up += [event.stream_id for event in events if isinstance(event, h2.events.StreamReset)]
+            self.cancelled_streams += [event.stream_id for event in events if isinstance(event, h2.events.StreamReset)]
             for event in events:
-                if isinstance(event, h2.events.DataReceived) and event.stream_id not in self.given_up:
+                if isinstance(event, h2.events.DataReceived) and event.stream_id not in self.cancelled_streams:
                     self._h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
                     if self._server.answers_each_message:
                         self.requests += 1
                         self._server.answer(self, event.stream_id)
-                elif isinstance(event, h2.events.StreamEnded) and event.stream_id not in self.given_up:
+                elif isinstance(event, h2.events.StreamEnded) and event.stream_id not in self.cancelled_streams:
                     self.requests += 1
                     self._server.answer(self, event.stream_id)
 
             if any(isinstance(event, h2.events.StreamEnded | h2.events.StreamReset) for event in events):
-                self._server.asked.post()
+                self._server.activity.post()
 
-    def say(self, stream_id: int, message: bytes = b"") -> None:
+    def reply(self, stream_id: int, message: bytes = b"") -> None:
         """Respond to a call."""
         self._h2.send_headers(stream_id, START)
         body = b"\0" + len(message).to_bytes(4, "big") + message
@@ -99,7 +99,7 @@ class Connection:
             self._h2.send_data(stream_id, body[offset : offset + 16384])
         self._h2.send_headers(stream_id, [("grpc-status", "0")], end_stream=True)
 
-    def respond(self, stream_id: int, message: bytes = b"") -> None:
+    def send_message(self, stream_id: int, message: bytes = b"") -> None:
         """Send one response and keep the stream open."""
         if stream_id not in self._streams:
             self._streams.add(stream_id)
@@ -143,7 +143,7 @@ class Connection:
         self._socket.shutdown(socket.SHUT_RDWR)
 
 
-class Answering:
+class ScriptedServer:
     """Listens until `close`.
 
     Attributes:
@@ -151,22 +151,22 @@ class Answering:
         sends_settings: If False, accept connections but send nothing.
         sends_goaway: If True, send GOAWAY along with the preface.
         answers_each_message: If True, respond to each message instead of waiting for the end of the request.
-        deaf: If True, discard all input.
+        discards_input: If True, discard all input.
         max_streams: Maximum concurrent calls per connection.
-        asked: Signaled after each request and each cancellation.
+        activity: Signaled after each request and each cancellation.
         connections: All connections so far.
     """
 
     def __init__(
-        self, answer: Callable[[Connection, int], object] = Connection.say, *, tls: ssl.SSLContext | None = None
+        self, answer: Callable[[Connection, int], object] = Connection.reply, *, tls: ssl.SSLContext | None = None
     ) -> None:
         self.answer = answer
         self.sends_settings = True
         self.sends_goaway = False
         self.answers_each_message = False
-        self.deaf = False
+        self.discards_input = False
         self.max_streams = 100
-        self.asked = Mailbox()
+        self.activity = Mailbox()
 
         self.connections: list[Connection] = []
         self.closing_signal = threading.Semaphore(0)
