@@ -131,3 +131,15 @@ def runs_alone(tree: ast.Module) -> bool:
 def test_a_single_server_loads_no_grpc(program, tmp_path):
     start = f"import coord.cli.main, coord.server.__main__\ndirectory = {str(tmp_path)!r}\n"
     assert not loaded_by(start + program) & {"grpc", "httpx2", "dns"}
+
+
+def test_no_module_imports_from_a_test_module():
+    """A helper that several test modules use belongs in a plain module next to them."""
+    report(
+        [
+            f"{source.path}:{line} imports {name}"
+            for source in python_files()
+            for line, name in imported(source)
+            if name.startswith("tests.") and ".test_" in name
+        ]
+    )
