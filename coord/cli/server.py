@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from coord.cli import output
 from coord.cli.parsing import Command
@@ -47,7 +48,7 @@ def _run_proxy(command: Command, context: click.Context) -> None:
     moved = [
         f"--{name.replace('_', '-')}={value}"
         for name, value in root.params.items()
-        if root.get_parameter_source(name) is click.ParameterSource.COMMANDLINE
+        if root.get_parameter_source(name) is ParameterSource.COMMANDLINE
     ]
     run(command, [str(context.info_name), *moved, *context.args])
 
