@@ -94,7 +94,7 @@ def test_name_in_the_certificate(secure_server: ServerProcess, client_tls: Tls, 
             if accepted:
                 api.run(client.put("a", "1"))
                 continue
-            with pytest.raises(CertificateError, match="another name"):
+            with pytest.raises(CertificateError, match=r"subjectAltName counts.*another name"):
                 api.run(client.put("a", "1", timeout=None))
 
 
