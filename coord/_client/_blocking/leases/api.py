@@ -37,13 +37,15 @@ class Leases(Checked):
     def revoke(self, lease: int, *, record: bool = False, timeout: Timeout = DEFAULT) -> None:
         """Revoke a lease, which deletes its keys. With `record`, the history shows who has broken its locks.
 
+        If the lease is one of this client's sessions, that session and its guards are LOST when the call returns.
+
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
             OutcomeUnknown: If no response arrived.
             RequestError, ClosedError: If the request fails.
         """
         if not record:
-            self._caller.run(calls.revoke(lease), timeout)
+            self._revoke(lease, timeout)
             return
 
         from coord.recipes._base.history.actions import read_contenders, record_action
@@ -55,8 +57,15 @@ class Leases(Checked):
             info = self.time_to_live(lease, keys=True, timeout=timeout)
             contenders = run_blocking(read_contenders(backend, info.keys))
 
-        self._caller.run(calls.revoke(lease), timeout)
+        self._revoke(lease, timeout)
         run_blocking(record_action(backend, "lease", f"{lease:x}", "revoke", locks=contenders))
+
+    def _revoke(self, lease: int, timeout: Timeout) -> None:
+        self._caller.run(calls.revoke(lease), timeout)
+
+        # If this was one of the client's own sessions, its locks are now free. Their guards would otherwise stay HELD
+        # until the next renewal, while another process owns them.
+        self._client._backend.keeper.lease_revoked(lease)
 
     def keep_alive_once(self, lease: int, *, timeout: Timeout = DEFAULT) -> LeaseGrant:
         """Renew a lease once, for its full TTL.

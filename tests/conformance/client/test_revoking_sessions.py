@@ -1,0 +1,72 @@
+"""A client that revokes one of its own sessions knows immediately that its locks are lost."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+import coord
+from coord.errors import CallTimeout, LockLost, OutcomeUnknown
+from coord.testing.server import FaultyServer
+from coord.types import LeaseState
+from tests.support.waiting import PATIENCE
+
+TTL = 600  # so long that no renewal can discover the loss during a test
+
+
+@pytest.mark.parametrize("record", [False, True])
+def test_the_session_and_its_guards_are_lost_when_revoke_returns(client: coord.Client, record: bool) -> None:
+    session = client.session(TTL)
+    held = client.lock("stock", ttl=TTL).acquire()
+    on_another_lease = client.lock("prices", ttl=TTL + 1).acquire()
+
+    client.lease.revoke(session.lease, record=record)
+
+    assert session.state is LeaseState.LOST
+    assert session.cause == "expired"
+    assert held.state is LeaseState.LOST
+    with pytest.raises(LockLost) as caught:
+        held.check()
+    assert caught.value.cause == "expired"
+
+    assert on_another_lease.state is LeaseState.HELD
+    on_another_lease.release()
+    with client.lock("stock", ttl=TTL) as again:
+        assert again.lease != session.lease
+
+
+async def test_an_asyncio_guard_is_lost_when_revoke_returns(endpoint: str, prefix: bytes) -> None:
+    async with coord.aio.connect(endpoint, namespace=prefix) as client:
+        held = await client.lock("stock", ttl=TTL).acquire()
+
+        await client.lease.revoke(held.lease)
+
+        assert held.state is LeaseState.LOST
+
+
+def test_revoke_does_not_wait_for_the_callbacks(client: coord.Client) -> None:
+    revoke_returned = threading.Event()
+    callback_finished = threading.Event()
+
+    def wait_for_revoke() -> None:
+        if revoke_returned.wait(PATIENCE):
+            callback_finished.set()
+
+    session = client.session(TTL)
+    session.on_lost(wait_for_revoke)
+
+    client.lease.revoke(session.lease)
+    revoke_returned.set()
+
+    assert callback_finished.wait(PATIENCE)
+
+
+def test_a_call_that_fails_leaves_the_session_held() -> None:
+    with FaultyServer() as server, coord.connect(server.url) as client:
+        session = client.session(TTL)
+
+        with server.partition(), pytest.raises((CallTimeout, OutcomeUnknown)):
+            client.lease.revoke(session.lease, timeout=0.1)
+
+        assert session.state is LeaseState.HELD
