@@ -1,6 +1,6 @@
 # The documentation site, built with Zensical: `nox -s docs` or `make docs`.
 site_name: coord
-site_description: Distributed locks, elections, service discovery, queues and configuration for Python.
+site_description: Distributed locks, elections, service discovery, queues and configuration for Python, and a full etcd v3 client.
 site_dir: build/site
 dev_addr: 127.0.0.1:8000
 
