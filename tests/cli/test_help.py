@@ -59,3 +59,13 @@ def test_an_unknown_command_gets_a_suggestion_if_one_is_similar(capsys, name, me
 
     assert code == 2
     assert err.splitlines()[-1] == message
+
+
+def test_shell_completion_offers_choices_as_the_command_accepts_them(capsys, monkeypatch):
+    monkeypatch.setenv("_COORD_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", "coord role grant-permission shop ")
+    monkeypatch.setenv("COMP_CWORD", "4")
+
+    _, out, _ = run_cli(capsys)
+
+    assert out.split() == ["plain,read", "plain,write", "plain,readwrite"]
