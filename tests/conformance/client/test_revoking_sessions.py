@@ -45,6 +45,23 @@ async def test_an_asyncio_guard_is_lost_when_revoke_returns(endpoint: str, prefi
         assert held.state is LeaseState.LOST
 
 
+async def test_a_block_that_revokes_its_own_lease_is_cancelled_only_after_the_record(
+    endpoint: str, prefix: bytes
+) -> None:
+    async def revoke_inside_the_block() -> None:
+        async with client.lock("stock", ttl=TTL) as held:
+            await client.lease.revoke(held.lease, record=True)
+            returned.append(held.lease)
+
+    returned: list[int] = []
+    async with coord.aio.connect(endpoint, namespace=prefix) as client:
+        for _ in range(20):  # an early cancellation would race with the record
+            with pytest.raises(LockLost):
+                await revoke_inside_the_block()
+
+    assert len(returned) == 20
+
+
 def test_revoke_does_not_wait_for_the_callbacks(client: coord.Client) -> None:
     revoke_returned = threading.Event()
     callback_finished = threading.Event()
