@@ -245,3 +245,13 @@ def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
     harness.network.open()
     harness.mail.join(PATIENCE)
     assert harness.runs == [(0, 1), (1, 1)]
+
+
+def test_with_a_single_attempt_nothing_is_claimed_early(harness: WorkerHarness) -> None:
+    harness.mail.put_many(range(2))
+    harness.start(max_attempts=1)
+    harness.wait_until_taken(1)
+
+    harness.network.open()
+    harness.mail.join(PATIENCE)
+    assert harness.runs == [(0, 1), (1, 1)]
