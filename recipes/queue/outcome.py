@@ -35,6 +35,18 @@ class Outcome(NamedTuple):
     reason: str = ""
 
 
+class _Status(NamedTuple):
+    """A job at one revision. `death` is its outcome if it is dead."""
+
+    revision: int
+    exists: bool
+    death: Outcome | None
+
+    @property
+    def has_ended(self) -> bool:
+        return not self.exists or self.death is not None
+
+
 class _Change(NamedTuple):
     """A key just before and after one revision."""
 
@@ -96,26 +108,43 @@ async def was_cancelled(keys: QueueKeys, job: str, existed_at: int, retrier: Ret
 async def _wait_for_outcome(keys: QueueKeys, job: str, retrier: Retrier, limit: WaitLimit) -> Outcome | None:
     """Wait until a job is gone or dead, and return its outcome; None if the history does not say."""
     content_key = keys.job_key(job)
-    dead_key = keys.dead_key(job)
-    read_failures = Get(*all_of(keys.failures_of(job)))
-    reads = (Get(content_key, keys_only=True), Get(dead_key, keys_only=True), read_failures)
-    targets = [WatchTarget(content_key, puts=False), WatchTarget(dead_key, deletes=False)]
+    targets = [WatchTarget(content_key, puts=False), WatchTarget(keys.dead_key(job), deletes=False)]
+
+    async def read_if_ended() -> _Status | None:
+        latest = await _read_status(keys, job, retrier)
+        return latest if latest.has_ended else None
 
     existed_at = 0  # until a read has found the job
-    while True:
-        result = await retrier.txn(Txn(then=reads))
-        content, dead, failures = map(result.range, range(len(reads)))
-        if not content.items:
-            return await _find_outcome(keys, job, retrier, existed_at=existed_at, gone_at=result.header.revision)
-        if dead.items:
-            return _dead(failures)
-
-        # A deletion names its own revision, which saves the search. After any other wakeup, read again.
+    status = await _read_status(keys, job, retrier)
+    while not status.has_ended:
         limit.check_may_wait()
-        existed_at = result.header.revision
-        event = await retrier.watch(targets, existed_at + 1, lambda event: event)
-        if event is not None and event.item.key == content_key:
-            return await _read_outcome(keys, job, event.item.mod_revision, retrier)
+        existed_at = status.revision
+        wakeup = await retrier.watch_from_now(targets, existed_at, lambda event: event, catch_up=read_if_ended)
+
+        # A deletion names its own revision, which saves the search. After any other event, read again.
+        if isinstance(wakeup, _Status):
+            status = wakeup
+        elif wakeup is not None and wakeup.item.key == content_key:
+            return await _read_outcome(keys, job, wakeup.item.mod_revision, retrier)
+        else:
+            status = await _read_status(keys, job, retrier)
+
+    if status.exists:
+        return status.death
+    return await _find_outcome(keys, job, retrier, existed_at=existed_at, gone_at=status.revision)
+
+
+async def _read_status(keys: QueueKeys, job: str, retrier: Retrier) -> _Status:
+    """Read whether a job exists, and whether it is dead."""
+    read_content = Get(keys.job_key(job), keys_only=True)
+    read_dead = Get(keys.dead_key(job), keys_only=True)
+    read_failures = Get(*all_of(keys.failures_of(job)))
+    reads = (read_content, read_dead, read_failures)
+    result = await retrier.txn(Txn(then=reads))
+    content, dead, failures = map(result.range, range(len(reads)))
+
+    death = _dead(failures) if dead.items else None
+    return _Status(result.header.revision, exists=bool(content.items), death=death)
 
 
 async def _find_outcome(

@@ -137,8 +137,16 @@ def second_take(client: Any, other: Any) -> Blocked:
     return Blocked(blocked.call, release)
 
 
+def job(client: Any, other: Any) -> Blocked:
+    reports = Queue(other, "reports", ttl=TTL)
+    job_id = reports.put("job")
+
+    waiter = Queue(client, "reports")
+    return Blocked(call=partial(waiter.wait, job_id, timeout=TIMEOUT), release=lambda: reports.take().ack())
+
+
 Prepare = Callable[[Any, Any], Blocked]
 
 CONTENDERS: tuple[Prepare, ...] = (lock, reader, election, once, semaphore)
 PARTIES: tuple[Prepare, ...] = (barrier, full_barrier, double_barrier_entry)
-ALL: tuple[Prepare, ...] = (*CONTENDERS, *PARTIES, double_barrier_exit, take, second_take)
+ALL: tuple[Prepare, ...] = (*CONTENDERS, *PARTIES, double_barrier_exit, take, second_take, job)

@@ -16,7 +16,7 @@ import pytest
 
 import coord
 from coord._backend.backend import Backend
-from coord.errors import ClusterReset, LeaseLost
+from coord.errors import ClusterReset, JobNotFound, LeaseLost
 from tests.conftest import make_server
 from tests.e2e.client.restoring import restore
 from tests.e2e.server.proxies import proxied
@@ -104,7 +104,9 @@ def test_no_waiter_sleeps_through_a_restore(etcd: ServerProcess, threads: Thread
 
         for prepare, result in results.items():
             error = result.exception(PATIENCE)
-            if not bump:  # the revision has gone back, which the first read reports to the whole client
+            if prepare is blocked_calls.job:  # the snapshot does not have the job
+                assert isinstance(error, ClusterReset | JobNotFound)
+            elif not bump:  # the revision has gone back, which the first read reports to the whole client
                 assert isinstance(error, ClusterReset | LeaseLost | None)
             elif prepare in blocked_calls.PARTIES:
                 assert isinstance(error, LeaseLost)

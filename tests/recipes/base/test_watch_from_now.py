@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from coord import Lock
+from coord import Lock, Queue
 from coord._backend.ledger import Ticket
 from coord._core.waiting import Listen
-from coord.errors import BarrierBroken, CallTimeout, LeaseLost, WaitTimeout
+from coord.errors import BarrierBroken, CallTimeout, JobFailed, JobNotFound, LeaseLost, WaitTimeout
 from coord.ops import Delete, Get, Put, Txn
 from coord.types import Barrier
 from tests.recipes.faults import sandbox_with_wall_clock
@@ -190,7 +190,7 @@ def test_a_release_ends_the_wait(client: ScriptedBackend, blocked: Blocked, mome
 @pytest.mark.parametrize("moment", [Moment.BETWEEN_CONFIRMATIONS, Moment.BEFORE_READ, Moment.DURING_READ])
 @pytest.mark.parametrize("compacts", [False, True])
 def test_a_release_ends_the_wait_although_the_stream_is_cut(
-    client: ScriptedBackend, other: DirectBackend, blocked: Blocked, moment: Moment, compacts: bool
+    client: ScriptedBackend, other: DirectBackend, prepare: Prepare, blocked: Blocked, moment: Moment, compacts: bool
 ) -> None:
 
     def cut_and_release() -> None:
@@ -204,7 +204,11 @@ def test_a_release_ends_the_wait_although_the_stream_is_cut(
             client.sandbox.server.compact()
 
     at(client, moment, cut_and_release)
-    finish_without_delay(client, blocked.call)
+    if compacts and prepare is blocked_calls.job:  # its outcome was in the history
+        with pytest.raises(JobNotFound):
+            finish_without_delay(client, blocked.call)
+    else:
+        finish_without_delay(client, blocked.call)
 
 
 @pytest.mark.parametrize("prepare", [*blocked_calls.CONTENDERS, blocked_calls.second_take])
@@ -243,6 +247,17 @@ def test_a_barrier_breaks_if_an_earlier_party_dies(
     at(client, moment, lambda: commit(other, Delete(root + b"1-1")))
     with pytest.raises(BarrierBroken):
         finish_without_delay(client, Barrier(client, "step", 3, timeout=TIMEOUT).wait)
+
+
+@pytest.mark.parametrize("moment", Moment)
+def test_a_waiter_notices_that_its_job_has_died(client: ScriptedBackend, other: DirectBackend, moment: Moment) -> None:
+    reports = Queue(other, "reports")
+    job_id = reports.put("job")
+    waiter = Queue(client, "reports")
+
+    at(client, moment, lambda: reports.take().nack(reason="no data", retry=False))
+    with pytest.raises(JobFailed, match="is dead: no data"):
+        finish_without_delay(client, lambda: waiter.wait(job_id, timeout=TIMEOUT))
 
 
 @all_blocking_calls
@@ -341,11 +356,12 @@ def test_a_timeout_leaves_nothing(client: ScriptedBackend, blocked: Blocked, ste
 
 
 @pytest.mark.parametrize(
-    "prepare", [call for call in blocked_calls.ALL if call is not blocked_calls.double_barrier_exit]
+    "prepare",
+    [call for call in blocked_calls.ALL if call not in (blocked_calls.double_barrier_exit, blocked_calls.job)],
 )
 @pytest.mark.parametrize("step", ["confirmation", "read"])
 def test_a_lost_lease_ends_the_wait(client: ScriptedBackend, blocked: Blocked, step: str) -> None:
-    """A party that leaves a double barrier has no key, so its lease does not matter."""
+    """A party that leaves a double barrier and a waiter for a job have no key, so their leases do not matter."""
 
     def end_lease() -> None:
         for session in client.sessions():
