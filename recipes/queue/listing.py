@@ -167,14 +167,28 @@ async def _locate(keys: QueueKeys, job: str, retrier: Retrier) -> tuple[KeyValue
     # The keys of delayed and ready jobs do not begin with the ID, so they cannot always be read directly.
     item = next((state.first for state in states if state.first), None)
     if item is None:
+        item = await _read_first_key(keys, job, revision=revision, retrier=retrier)
+    if item is None:
         item = await _search(keys, keys.delayed, job, revision=revision, retrier=retrier)
     if item is None:
         item = await _search(keys, keys.ready, job, revision=revision, retrier=retrier)
     return item, _leases(claims.items), revision
 
 
+async def _read_first_key(keys: QueueKeys, job: str, revision: int, retrier: Retrier) -> KeyValue | None:
+    """Return the key with which a job was enqueued; None if the job has moved, or its content does not name the key."""
+    stored = (await retrier.read(Get(keys.job_key(job), revision=revision))).first
+    if stored is None:
+        return None
+
+    key = keys.first_key(job, parse_content(stored.value))
+    if key is None:
+        return None
+    return (await retrier.read(Get(key, revision=revision))).first
+
+
 async def _search(keys: QueueKeys, prefix: bytes, job: str, revision: int, retrier: Retrier) -> KeyValue | None:
-    """Return the job's key below `prefix`, if any, by a scan. An index would cost every put and take another write."""
+    """Return the job's key below `prefix`, if any, by a scan. An index would cost every move another write."""
     start, end = all_of(prefix)
     while True:
         page = await retrier.read(Get(start, end, limit=SEARCH_BATCH, revision=revision))

@@ -111,6 +111,13 @@ class QueueKeys:
         # For the first put of a receipt, the revision in the slot is from just before the receipt's creation.
         return [self.ready_key(QueueEntry(job, slot_revision=slot)) for slot in (revision, revision - 1)]
 
+    def first_key(self, job: str, content: Content) -> bytes | None:
+        """Return the key with which a job was enqueued, if its content names it; see `put_new`."""
+        start = content.metadata.get("first")
+        if not isinstance(start, str):
+            return None
+        return self.root + start.encode() + job.encode()
+
     def failures_of(self, job: str) -> bytes:
         """Return the prefix of a job's failures."""
         return self.failures + job.encode() + b"/"
@@ -128,6 +135,20 @@ class QueueKeys:
         if not entry.unique:
             return ()
         return (_delete_name(self.unique_key(entry), entry),)
+
+    def put_new(self, entry: QueueEntry, content: Content, due: float | None) -> tuple[Put, Put]:
+        """Return the operations that store a new job, which is ready or delayed until the Unix time `due`."""
+        if due is None:
+            put_entry = self.put_ready(entry)
+        else:
+            put_entry = self.put_delayed(entry, due)
+
+        # With a delay or a priority, the key cannot be derived from the ID. Naming it in the content saves a scan.
+        if due is not None or entry.priority != DEFAULT_PRIORITY:
+            start = put_entry.key.removeprefix(self.root).removesuffix(entry.job.encode())
+            content = Content(content.value, content.metadata | {"first": start.decode()})
+
+        return Put(self.job_key(entry.job), content.encode()), put_entry
 
     def put_ready(self, entry: QueueEntry) -> Put:
         """Return the operation that makes a job ready. The value is empty for a new job."""
@@ -323,7 +344,8 @@ class Content:
 
     Attributes:
         value: The encoded item.
-        metadata: The producer (host, pid, task, since), the item's type, and the deduplication key and task name.
+        metadata: The producer (host, pid, task, since), the item's type, the deduplication key and task name, and the
+            start of the job's first key.
     """
 
     value: bytes

@@ -95,7 +95,7 @@ def test_looking_for_a_job_survives_a_compaction(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     mail = mail_queue(sandbox)
-    job_id = mail.put("x", priority=1)  # which takes a scan to find
+    job_id = mail.put("x", priority=1)  # which takes further reads to find
     read = sandbox.clients[0].range
     compactions = [compact, compact]
 

@@ -1,0 +1,52 @@
+"""How `job`, `discard` and `cancel` find a job by its ID."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coord import Queue
+from coord.ops import Get
+from coord.recipes.queue.storage import Content, QueueKeys
+from tests.support.direct_backend import DirectBackend, Sandbox
+
+each_method = pytest.mark.parametrize("method", ["job", "discard", "cancel"])
+
+
+def has_scanned(client: DirectBackend) -> bool:
+    keys = QueueKeys("mail")
+    return any(isinstance(request, Get) and request.key in (keys.delayed, keys.ready) for request in client.requests)
+
+
+@each_method
+@pytest.mark.parametrize("options", [{}, {"delay": "1h"}, {"priority": 0}, {"delay": "1h", "priority": 0}], ids=str)
+def test_a_job_that_has_not_moved_is_found_without_a_scan(
+    sandbox: Sandbox, method: str, options: dict[str, Any]
+) -> None:
+    client = sandbox.client()
+    mail = Queue[str](client, "mail")
+    ids = [mail.put("alone", **options), *mail.put_many(["in", "a batch"], **options)]
+
+    for job_id in ids:
+        assert getattr(mail, method)(job_id)
+    assert not has_scanned(client)
+
+
+@each_method
+def test_a_job_that_has_moved_is_found(sandbox: Sandbox, method: str) -> None:
+    mail = Queue[str](sandbox.client(), "mail")
+    job_id = mail.put("x", priority=0)
+    mail.take().nack(delay="1h")
+
+    assert getattr(mail, method)(job_id)
+
+
+@each_method
+def test_a_job_whose_content_does_not_name_its_key_is_found(sandbox: Sandbox, method: str) -> None:
+    mail = Queue[str](sandbox.client(), "mail")
+    job_id = mail.put("x", delay="1h")
+    content_of_1_3 = Content(b"x", {"type": "text"})
+    sandbox.server.put(QueueKeys("mail").job_key(job_id), content_of_1_3.encode())
+
+    assert getattr(mail, method)(job_id)
