@@ -85,7 +85,9 @@ if TYPE_CHECKING:
     from coord.errors import ClosedError as ClosedError
     from coord.errors import ConfigInvalid as ConfigInvalid
     from coord.errors import CoordError as CoordError
+    from coord.errors import JobFailed as JobFailed
     from coord.errors import JobLost as JobLost
+    from coord.errors import JobNotFound as JobNotFound
     from coord.errors import LeadershipLost as LeadershipLost
     from coord.errors import LocalServerNotice as LocalServerNotice
     from coord.errors import LockLost as LockLost

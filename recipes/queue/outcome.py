@@ -71,7 +71,7 @@ async def wait_for_job(keys: QueueKeys, job: str, retrier: Retrier, limit: WaitL
     """
     outcome = await _wait_for_outcome(keys, job, retrier, limit)
 
-    label = f"job {job!r} in queue {keys.queue!r}"
+    label = keys.label(job)
     if outcome is None:
         text = f"{label} does not exist, and the server's history does not say how it has ended"
         raise JobNotFound(text, name=keys.queue, job=job)

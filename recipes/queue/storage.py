@@ -66,6 +66,10 @@ class QueueKeys:
         self.tasks: Final = self.root + b"tasks/"
         self.gate: Final = self.root + b"gate"
 
+    def label(self, job: str) -> str:
+        """Return what messages call a job."""
+        return f"job {job!r} in queue {self.queue!r}"
+
     def job_key(self, job: str) -> bytes:
         """Return the key of a job's content."""
         return self.jobs + job.encode()

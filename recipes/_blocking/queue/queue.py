@@ -34,7 +34,7 @@ from coord.recipes.queue.job import ItemT
 from coord.recipes.queue.listing import JobInfo, JobPage, find_job, list_active, list_dead, list_page
 from coord.recipes.queue.outcome import wait_for_job
 from coord.recipes.queue.producer import NewJob, Producer, batches
-from coord.recipes.queue.queue import MAX_PAGE_SIZE, _check_gate, _new_job, _unique
+from coord.recipes.queue.queue import MAX_PAGE_SIZE, _check_gate, _check_job_id, _new_job, _unique
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
 from coord.recipes.queue.taking.consumer import Consumer
 from coord.recipes.queue.taking.head import QueueHead
@@ -267,8 +267,13 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
             JobNotFound: If there is no such job, and the server's history does not say how it has ended.
             WaitTimeout: If the job is still waiting, delayed or running after `timeout` seconds.
             CallTimeout: If the server is unreachable.
+            ClusterReset: If the server was restored from a snapshot or replaced. The call can be retried.
+            UsageError: If `job_id` is not a str.
         """
-        run_blocking(wait_on(self, timeout, partial(wait_for_job, self._keys, job_id)))
+        _check_job_id(job_id)
+
+        wait_for_outcome = partial(wait_for_job, self._keys, job_id)
+        run_blocking(wait_on(self, timeout, wait_for_outcome, label=self._keys.label(job_id)))
         return True
 
     __contains__ = None  # otherwise `in` would iterate and consume jobs
@@ -341,7 +346,9 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
 
         Raises:
             CallTimeout: If the server is unreachable.
+            UsageError: If `job_id` is not a str.
         """
+        _check_job_id(job_id)
         return run_blocking(find_job(self._keys, job_id, self._retrier(timeout)))
 
     def waiting(self, *, limit: int = 100, after: str | None = None, timeout: Timeout = DEFAULT) -> JobPage:
@@ -419,7 +426,9 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
+            UsageError: If `job_id` is not a str.
         """
+        _check_job_id(job_id)
         revived = run_blocking(revive_job(self._keys, job_id, self._retrier(timeout)))
         if revived:
             self._record("retry", job_id)
@@ -433,7 +442,9 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
+            UsageError: If `job_id` is not a str.
         """
+        _check_job_id(job_id)
         discarded = run_blocking(discard_job(self._keys, job_id, self._retrier(timeout)))
         if discarded:
             self._record("discard", job_id)
@@ -450,7 +461,9 @@ class Queue(Named, Delivery[Job[ItemT]], Generic[ItemT]):
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
+            UsageError: If `job_id` is not a str.
         """
+        _check_job_id(job_id)
         cancelled = run_blocking(cancel_job(self._keys, job_id, self._retrier(timeout)))
         if cancelled:
             self._record("cancel", job_id)

@@ -51,7 +51,7 @@ class Claim:
     @property
     def label(self) -> str:
         """What messages call the job."""
-        return f"job {self.entry.job!r} in queue {self.requeuer.keys.queue!r}"
+        return self.requeuer.keys.label(self.entry.job)
 
     def outcome(self, error: BaseException | None) -> Settlement:
         """Decide what happens to a job whose handler or block has returned, or raised `error`."""

@@ -1,4 +1,4 @@
-"""How `job`, `discard` and `cancel` find a job by its ID."""
+"""How the methods of a queue find a job by its ID."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coord import Queue
+from coord import Queue, UsageError, WaitTimeout
 from coord.ops import Get
 from coord.recipes.queue.storage import Content, QueueKeys
 from tests.support.direct_backend import DirectBackend, Sandbox
@@ -50,3 +50,29 @@ def test_a_job_whose_content_does_not_name_its_key_is_found(sandbox: Sandbox, me
     sandbox.server.put(QueueKeys("mail").job_key(job_id), content_of_1_3.encode())
 
     assert getattr(mail, method)(job_id)
+
+
+@pytest.mark.parametrize("method", ["job", "discard", "cancel", "revive", "wait"])
+def test_an_id_must_be_a_str(sandbox: Sandbox, method: str) -> None:
+    mail = Queue[str](sandbox.client(), "mail")
+    job_id = mail.put("x")
+
+    with pytest.raises(UsageError, match="job_id must be a str, got bytes"):
+        getattr(mail, method)(job_id.encode())
+
+
+@pytest.mark.parametrize("method", ["job", "discard", "cancel", "revive"])
+def test_an_empty_id_is_only_unknown(sandbox: Sandbox, method: str) -> None:
+    mail = Queue[str](sandbox.client(), "mail")
+
+    assert not getattr(mail, method)("")
+
+
+@pytest.mark.parametrize("timeout", [0, 60])
+def test_the_timeout_of_a_wait_names_the_job(sandbox: Sandbox, timeout: float) -> None:
+    mail = Queue[str](sandbox.client(), "mail")
+    job_id = mail.put("x")
+
+    with pytest.raises(WaitTimeout, match=f"job '{job_id}' in queue 'mail'") as caught:
+        mail.wait(job_id, timeout=timeout)
+    assert caught.value.name == "mail"
