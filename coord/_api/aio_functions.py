@@ -374,6 +374,8 @@ def election(
     it resigns or its lease expires. Threads and tasks may share one object; each campaign is a separate candidate.
     `proclaim` and `resign` apply to the most recent term won through this object.
 
+    ``async with election as leader`` is short for ``async with election.lead() as leader``.
+
     Args:
         name: The name of the election. A lock with the same name shares its queue.
         ttl: How many seconds it takes to replace a leader that has crashed or lost its connection. It does not limit

@@ -120,6 +120,9 @@ with coord.election("cron").lead("me") as leader:
     assert_type(leader.term, int)
     leader.proclaim("still me")
 
+with coord.election("cron") as leader:
+    assert_type(leader, Leadership)
+
 election = coord.election("cron")
 assert_type(election.resign(), bool)
 for leading in election.observe():
