@@ -5,10 +5,13 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from coord._api.exports import ORIGINS
 from coord._core.validation import missing_attribute
+
+_FUNCTIONS_BY_OTHER_NAME: Final = {"Mutex": "lock", "mutex": "lock", "Register": "register"}
+"""What other libraries call a recipe, and the function that creates it."""
 
 
 def load_attribute(module: str, name: str) -> Any:
@@ -36,6 +39,8 @@ def load_attribute(module: str, name: str) -> Any:
     advice = None
     if "default_client" in origins and name in ("watch", "get", "put", "delete", "range", "txn"):
         advice = f"it is a method of the client: {module}.default_client().{name}(...)"
+    elif _FUNCTIONS_BY_OTHER_NAME.get(name) in origins:
+        advice = f"use {module}.{_FUNCTIONS_BY_OTHER_NAME[name]}(...)"
     raise missing_attribute(f"module {module!r}", name, advice)
 
 

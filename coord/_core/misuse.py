@@ -17,6 +17,7 @@ from coord.errors import UsageError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _CO_COROUTINE: Final = 0x80  # from inspect, which is slow to import
@@ -75,6 +76,23 @@ def _refuse_with(self: object) -> NoReturn:
 
 def _refuse_async_with(self: object) -> NoReturn:
     raise _WrongWith(f"{self!r} is not asynchronous; write a plain 'with', or use coord.aio instead of coord")
+
+
+def refuses_with(advice: str) -> Callable[[C], C]:
+    """Decorate a class that is not a context manager, so that both kinds of ``with`` raise `UsageError` with `advice`.
+
+    Type checkers do not see this, so they still report the mistake.
+    """
+
+    def refuse(self: object) -> NoReturn:
+        raise _WrongWith(f"{self!r} is not a context manager; {advice}")
+
+    def decorate(cls: C) -> C:
+        setattr(cls, f"__{_FIRST_LOOKUP}__", property(refuse))
+        setattr(cls, f"__a{_FIRST_LOOKUP}__", property(refuse))
+        return cls
+
+    return decorate
 
 
 class CheckedCoroutine(Coroutine[Any, Any, T]):

@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coord._core.durations import Duration
-from coord._core.misuse import Checked, CheckedCoroutine
+from coord._core.misuse import Checked, CheckedCoroutine, refuses_with
 from coord._core.validation import missing_attribute
 
 J = TypeVar("J")
@@ -35,6 +35,7 @@ class _Replacements:
             raise missing_attribute(f"{type(self).__name__!r} object", name, advice)
 
 
+@refuses_with("use `with queue.take() as job:`")
 class Delivery(_Replacements, Generic[J]):
     """Base class of the blocking queue."""
 
@@ -55,6 +56,7 @@ class Delivery(_Replacements, Generic[J]):
         return self._take(timeout)
 
 
+@refuses_with("use `async with queue.take() as job:`")
 class AsyncDelivery(_Replacements, Generic[A]):
     """Base class of the asyncio queue."""
 

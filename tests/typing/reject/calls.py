@@ -13,6 +13,8 @@ client.lock("stock").acquire(blocking=False).release()  # expect: union-attr
 with client.lock("stock") as held:
     held.put("a", 1)  # expect: arg-type
     held.fences  # expect: attr-defined
+with client.queue("mail"):  # expect: attr-defined
+    pass
 try:
     client.lock("stock").acquire(timeout=1)
 except coord.LockTimeout as late:
