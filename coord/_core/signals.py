@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from coord._core import fork
 from coord._core.waiting import Listeners
-from coord._system.processes import signal_main_thread
+from coord._system.processes import call_for_main_thread, signal_main_thread
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
 """The exit code that a shell reports for a process killed by SIGTERM."""
@@ -47,7 +47,7 @@ def _leave(*_: object) -> None:
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
-        _exit()
+        call_for_main_thread(_exit)
     else:
         # Raising here would interrupt whichever loop callback happens to be running.
         loop.call_soon_threadsafe(_exit)

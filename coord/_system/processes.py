@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import IO, TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -24,9 +25,29 @@ _WINDOWS_EXITED = (5, 87)
 """The errors with which Windows refuses to kill a process that has exited: access denied, and invalid parameter."""
 
 
+def _threads_are_greenlets() -> bool:
+    """Return whether gevent has patched `threading`, without importing gevent."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def call_for_main_thread(function: Callable[[], object]) -> None:
+    """Call a function from the system's main thread, so that its `SystemExit` ends the program.
+
+    Under gevent, all threads share that one, and a signal handler runs in whichever of them is computing. `SystemExit`
+    would end only that thread, so the call is left to gevent's hub, which raises the exception in the main one.
+    """
+    if _threads_are_greenlets() and threading.get_ident() != threading.main_thread().ident:
+        sys.modules["gevent"].get_hub().loop.run_callback_threadsafe(function)
+    else:
+        function()  # immediately, because the hub does not run while the main thread is computing
+
+
 def signal_main_thread(number: int) -> None:
     """Signal the main thread directly. While blocked, it would miss a signal delivered to another thread."""
-    if sys.platform == "win32":
+    if _threads_are_greenlets():  # the ID of a greenlet means nothing to the system
+        call_for_main_thread(partial(signal.raise_signal, number))
+    elif sys.platform == "win32":
         signal.raise_signal(number)
     else:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
