@@ -1,0 +1,49 @@
+"""The keeper stops repeating a refused login once nothing depends on it. Each one costs the server a slow hash."""
+
+from __future__ import annotations
+
+from coord._backend.renewal import Phase
+from coord.errors import AuthenticationFailed
+from tests.backend.keeper_driver import Grant, ManualDriver, Revoke
+
+REFUSAL = AuthenticationFailed("wrong password")
+
+
+def test_no_lease_is_requested_for_a_key_that_was_withdrawn() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"key", b"value", 10)
+    driver.answer(driver.take(Grant), error=REFUSAL)
+
+    declaration.withdraw()
+    driver.clock.advance(60)
+
+    assert not driver.poll()
+    assert driver.due_in() is None
+
+
+def test_the_next_key_does_not_inherit_the_refusal() -> None:
+    driver = ManualDriver()
+    first = driver.keeper.declare(b"key", b"value", 10)
+    driver.answer(driver.take(Grant), error=REFUSAL)
+    first.withdraw()
+    driver.poll()
+
+    second = driver.keeper.declare(b"key", b"value", 10)
+    driver.clock.advance(1)
+    driver.take(Grant)
+
+    assert second.last_error is None
+
+
+def test_a_refused_revocation_is_repeated_for_one_ttl() -> None:
+    driver = ManualDriver()
+    session = driver.session(10)
+    driver.keeper.lose(session, "history")
+
+    driver.clock.advance(9)
+    driver.answer(driver.take(Revoke), error=REFUSAL)
+    driver.clock.advance(1)
+    driver.answer(driver.take(Revoke), error=REFUSAL)
+
+    assert session.phase is Phase.GONE
+    assert driver.due_in() is None
