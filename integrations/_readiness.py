@@ -54,6 +54,7 @@ class Readiness:
         self._serving = serving
         self._has_access = False
         self._started = False
+        self._was_ready = False
         self._wait_until: float | None = None
 
     async def confirm_access(self, service: str | None = None, layout: Any = "coord") -> None:
@@ -113,7 +114,14 @@ class Readiness:
         leaving = any(serving.leaving for serving in servings)
         refused = any(serving._refused for serving in servings)
         broken = any(failure.fatal for failure in failures)
-        ready = started and not (leaving or refused or broken)
+
+        # Jobs that a refused login has ended do not start again when the password is accepted.
+        login_refused = any(isinstance(failure.error, AuthenticationFailed) for failure in failures)
+        incomplete = login_refused and not self._was_ready
+
+        ready = started and not (leaving or refused or broken or incomplete)
+        if ready:
+            self._was_ready = True
 
         # The endpoint may be public, so the body has no names or error texts.
         status = 200 if ready else 503

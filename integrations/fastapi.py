@@ -256,8 +256,8 @@ class Coord:
         the service, until it is registered. The first probe waits for that for at most half a second. A later outage of
         coord's server only shows in the body.
 
-        The status is also 503 if the renewal of leases or the watch stream has died, or if the registration was
-        refused.
+        The status is also 503 if the renewal of leases or the watch stream has died, while the registration is
+        refused, and if a refused login has ended a job before the worker was first ready.
         """
         await self.client()  # raises if the lifespan is not running
 

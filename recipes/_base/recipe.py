@@ -23,6 +23,7 @@ class Background(Protocol):
     outlasts_close: bool
     grace: float | None
     helpers: Collection[object]
+    _get_refusal: Callable[[], BaseException | None] | None
 
     @property
     def running(self) -> bool:

@@ -166,6 +166,43 @@ def a_wrong_password_that_becomes_right(deployment: Deployment) -> None:
     until(lambda: worker.status() == 200, "a retry succeeds")
 
 
+def a_service_whose_password_becomes_right(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    worker = deployment.start(password="new")
+    until(lambda: worker.client.failures, "the registration is refused")
+    assert worker.status() == 503
+
+    deployment.root.auth.change_password("shop", "new")
+    until(lambda: worker.status() == 200, "it is ready")
+    assert deployment.registered()
+
+
+def a_job_that_a_refused_start_has_ended(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    worker = deployment.start(password="new")
+    handle = coord.queue("mail").consume(print).start()  # in FastAPI, on the client for blocking code
+    until(lambda: not handle.running, "the job is refused")
+    assert worker.status() == 503
+
+    deployment.root.auth.change_password("shop", "new")
+    until(lambda: deployment.registered() and worker.probe()[1]["failures"] == 1, "only the job is left")
+    assert worker.status() == 503
+
+    handle.stop()
+    until(lambda: worker.status() == 200, "nothing else keeps it from being ready")
+
+
+def a_job_that_a_refused_login_ends_later(deployment: Deployment) -> None:
+    worker = deployment.start(service=None)
+    assert worker.status() == 200
+
+    deployment.root.auth.change_password("shop", "new")
+    handle = coord.queue("mail").consume(print).start()
+    until(lambda: not handle.running, "the job is refused")
+
+    assert worker.status() == 200
+
+
 def a_wrong_password(deployment: Deployment) -> None:
     deployment.shorten_first_probe()
     deployment.assert_refused(deployment.start(password="wrong"))
@@ -297,6 +334,9 @@ def leaving(deployment: Deployment) -> None:
         a_drained_instance,
         a_failing_health_check,
         a_wrong_password_that_becomes_right,
+        a_service_whose_password_becomes_right,
+        a_job_that_a_refused_start_has_ended,
+        a_job_that_a_refused_login_ends_later,
         a_wrong_password,
         a_password_that_stays_wrong,
         a_forbidden_namespace,

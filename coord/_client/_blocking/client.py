@@ -426,7 +426,8 @@ class Client(ClientBase, Recipes):
 
         A worker, view, registration, periodic job or leader's loop is listed until it is stopped or closed, or until
         its handle's ``wait()`` has raised the exception. Work that returns, or that retries through an outage, has not
-        failed. There are at most 100 entries, and none once the client is closed.
+        failed. If the server refuses `serving`, it is listed until it has registered. There are at most 100 entries,
+        and none once the client is closed.
         """
         if self.closed:
             return ()

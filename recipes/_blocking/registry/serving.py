@@ -3,11 +3,13 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import closing, suppress
 from math import inf
 from typing import Any, Self, Unpack
 
 from coord._backend.backend import Backend, Declared
+from coord._core.backoff import exponential_delay, jittered
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.misuse import Checked
@@ -15,7 +17,15 @@ from coord._core.model import KeyValue
 from coord._core.servings import open_servings
 from coord._core.signals import BeforeSigterm
 from coord._core.waiting import in_thread
-from coord.errors import CallTimeout, ClosedError, CoordError, RequestRefused, UsageError
+from coord.errors import (
+    AuthenticationFailed,
+    CallTimeout,
+    ClosedError,
+    CoordError,
+    PermissionDenied,
+    RequestRefused,
+    UsageError,
+)
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.recipe import Background, RecipeClient
@@ -34,10 +44,13 @@ from coord.recipes.registry.listening import (
 )
 from coord.recipes.registry.register import RegisterOptions
 from coord.recipes.registry.serving import (
+    FIRST_REFUSAL_PAUSE_SECONDS,
     HANDOVER_SECONDS,
     MAX_PORT_CHECK_SECONDS,
+    MAX_REFUSAL_PAUSE_SECONDS,
     POLL_SECONDS,
     STARTUP_SECONDS,
+    SUCCESSOR_SECONDS,
     _wait_for_successor,
     logger,
 )
@@ -62,6 +75,9 @@ class Serving(Checked):
     Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
     instance keeps its state until that check has finished. If that worker is suspended or holds the GIL for longer than
     the TTL, the server is not registered until the worker resumes or exits.
+
+    If the login or the permission is refused, an error is logged, and the registration is retried at intervals of up to
+    a minute. `coord.Client.failures` lists it until it is accepted.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 
@@ -114,6 +130,7 @@ class Serving(Checked):
 
         self._leaving = False
         self._started = False  # this worker has registered the server, or has found that another one does
+        self._refusal: RequestRefused | None = None  # why the first registration is being retried
         self._registration: Registration | None = None
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
@@ -143,6 +160,8 @@ class Serving(Checked):
     @property
     def _refused(self) -> bool:
         """Whether coord's server has refused the registration. Readiness probes use this."""
+        if self._refusal is not None:
+            return True
         if self._task is not None and isinstance(self._task.error, RequestRefused):
             return True
 
@@ -162,6 +181,7 @@ class Serving(Checked):
         if self._task is None:
             self._warning.detach()
             self._task = self._client._background(self._serve, name=f"serve {self._service}")
+            self._task._get_refusal = lambda: self._refusal
             open_servings.add(self, self._client._backend.on_close)
             self._before_sigterm.install()
             before_worker_exit(self._master, self._task.stop)
@@ -194,13 +214,8 @@ class Serving(Checked):
         try:
             served = self._wait_until_listening(backend)
             address = in_thread(reachable_address, served, self._address, backend.endpoints)
-
-            @as_coroutine
-            def register() -> None:
-                self._register(backend, address)
-
             try:
-                run_blocking(retry_forever(backend, f"serving {self._service!r}", register))
+                self._keep_registered(backend, address)
             finally:
                 if not self._master.listening:  # otherwise the port stays open
                     self._pause(self._drain)
@@ -217,6 +232,25 @@ class Serving(Checked):
             run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
         return served
 
+    def _keep_registered(self, backend: Backend, address: str) -> None:
+        """Register until the task is stopped. Retry after outages, and after refusals that an operator can correct."""
+
+        @as_coroutine
+        def register() -> None:
+            self._register(backend, address)
+
+        for refusals in itertools.count(1):
+            try:
+                run_blocking(retry_forever(backend, f"serving {self._service!r}", register))
+            except (AuthenticationFailed, PermissionDenied) as error:
+                if type(error) is not type(self._refusal):  # a series of equal errors is logged once
+                    logger.error("the registration of %r was refused, and will be retried: %s", self._service, error)
+                self._refusal = error
+
+            # The `AddressLock` is free during the pause, so that the other workers learn of the refusal too.
+            pause = exponential_delay(refusals, FIRST_REFUSAL_PAUSE_SECONDS, MAX_REFUSAL_PAUSE_SECONDS)
+            run_blocking(backend.sleep(until=backend.now() + jittered(pause)))
+
     def _register(self, backend: Backend, address: str) -> None:
         """Wait to become the worker that registers the address, and keep it registered until the task is stopped."""
         layout = self._options.get("layout", "coord")
@@ -225,9 +259,7 @@ class Serving(Checked):
         with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as lock:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not lock.take() or self._master.listening
-            while not lock.take():
-                self._started = True  # another worker registers the server, so probes need not wait for this one
-                run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
+            self._wait_for_lock(backend, lock)
             served_address(self._address)  # raises if the previous worker left because of a second port
 
             options: Any = {"id": id_of_address(address, layout), **self._options}
@@ -243,6 +275,7 @@ class Serving(Checked):
                 self._open_registration(backend, registration)
                 self._registration = registration
                 self._started = True
+                self._refusal = None
                 try:
                     self._watch_ports(backend)
                 except UsageError:
@@ -252,6 +285,15 @@ class Serving(Checked):
                     raise
             finally:
                 registration.close()
+
+    def _wait_for_lock(self, backend: Backend, lock: AddressLock) -> None:
+        """Wait for as long as another worker registers the server."""
+        accepted_at = backend.now() + SUCCESSOR_SECONDS  # a worker that is refused releases the lock before then
+        while not lock.take():
+            self._started = True  # probes need not wait for this worker
+            if backend.now() >= accepted_at:
+                self._refusal = None
+            run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
 
     def _open_registration(self, backend: Backend, registration: Registration) -> None:
         """Open the registration, and wait until it is stored or the task is stopped, however long an outage lasts."""

@@ -1,0 +1,117 @@
+"""Registrations whose password or permission the server refuses."""
+
+from __future__ import annotations
+
+import math
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+import coord
+from coord.errors import AuthenticationFailed, PermissionDenied
+from coord.recipes._blocking.registry import serving
+from coord.testing.server import FaultyServer
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = pytest.mark.usefixtures("sigterm")
+
+ADDRESS = "127.0.0.1:1"
+
+
+@pytest.fixture
+def root() -> Iterator[coord.Client]:
+    """The administrator of a server whose user "shop" has the password "secret" and no permissions."""
+    listening = socket.create_server(("127.0.0.1", 0))  # `serving` waits for a listening socket
+    with listening, FaultyServer(bcrypt_cost=4) as server:
+        auth = server.direct.auth
+        for name in ("root", "shop"):
+            auth.add_user(name, "secret")
+            auth.add_role(name)
+            auth.grant_role(name, name)
+        auth.enable()
+
+        with coord.connect(server.url, user="root", password="secret", timeout=PATIENCE) as client:
+            yield client
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The pauses that `serving` has chosen after refusals, before their jitter. It skips them."""
+    chosen: list[float] = []
+
+    def record_and_skip(pause: float) -> float:
+        chosen.append(pause)
+        return 0.01
+
+    monkeypatch.setattr(serving, "jittered", record_and_skip)
+    return chosen
+
+
+def connect(root: coord.Client, password: str) -> coord.Client:
+    return coord.connect(root.endpoints, user="shop", password=password, timeout=PATIENCE)
+
+
+def failures(client: coord.Client) -> list[type[BaseException]]:
+    return [type(failure.error) for failure in client.failures]
+
+
+@pytest.mark.usefixtures("pauses")
+def test_serving_registers_once_it_is_accepted(root: coord.Client) -> None:
+    with connect(root, "new") as client, client.serving("orders", ADDRESS, drain=0):
+        until(lambda: failures(client) == [AuthenticationFailed], "the login is refused")
+
+        root.auth.change_password("shop", "new")
+        until(lambda: failures(client) == [PermissionDenied], "the permission is refused")
+
+        root.auth.grant("shop", "coord/", prefix=True)
+        until(lambda: not client.failures, "it is accepted")
+        until(lambda: root.instances("orders"), "it is registered")
+
+
+def test_a_refusal_is_listed_between_attempts_until_serving_is_closed(
+    root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pausing = threading.Event()
+
+    def pause_forever(_: float) -> float:
+        pausing.set()
+        return math.inf
+
+    monkeypatch.setattr(serving, "jittered", pause_forever)
+    with connect(root, "wrong") as client:
+        with client.serving("orders", ADDRESS, drain=0):
+            assert pausing.wait(PATIENCE)
+            assert failures(client) == [AuthenticationFailed]
+
+        assert not client.failures
+
+
+def test_the_pauses_grow_to_a_minute_and_the_refusal_is_logged_once(
+    root: coord.Client, pauses: list[float], caplog: pytest.LogCaptureFixture
+) -> None:
+    with connect(root, "secret") as client, client.serving("orders", ADDRESS, drain=0):
+        until(lambda: len(pauses) >= 8, "it is refused eight times")
+
+    assert pauses[:8] == [1, 2, 4, 8, 16, 32, 60, 60]
+    assert caplog.text.count("the registration of 'orders' was refused") == 1
+
+
+def test_a_refusal_is_forgotten_when_another_worker_has_registered(
+    root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(serving, "SUCCESSOR_SECONDS", 0.2)
+    with connect(root, "wrong") as client, ExitStack() as stack:
+        stack.enter_context(client.serving("orders", ADDRESS, drain=0))
+        until(lambda: client.failures, "the login is refused")
+
+        stack.enter_context(root.serving("orders", ADDRESS, drain=0))
+
+        until(lambda: not client.failures, "it has left the registration to the other worker")
+
+
+def test_register_raises_the_refusal(root: coord.Client) -> None:
+    with connect(root, "wrong") as client, pytest.raises(AuthenticationFailed):
+        client.register("orders", ADDRESS).open()
