@@ -74,6 +74,8 @@ class AsyncMaintenance(Checked):
     async def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
         """Defragment one member's database to shrink its file. The member is unavailable while this runs.
 
+        Without a `timeout`, this also waits for a member that is down or is a learner.
+
         Raises:
             OutcomeUnknown, RequestError, ClosedError: If the request fails.
         """
