@@ -391,7 +391,9 @@ class LockTimeout(WaitTimeout):
 
 
 class BarrierBroken(CoordError, threading.BrokenBarrierError, asyncio.BrokenBarrierError):
-    """One of the barrier's parties died, timed out or aborted. Reset the barrier to use it again.
+    """One of the barrier's parties died, timed out or aborted, possibly in an earlier run of the program.
+
+    To use the barrier again, pass this exception to its ``reset``.
 
     Attributes:
         name: Name of the barrier.

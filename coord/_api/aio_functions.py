@@ -641,7 +641,8 @@ def register(
 
     Args:
         service: The name of the service.
-        address: The address of the instance. coord does not interpret it.
+        address: The address that clients connect to. It is stored as given, but a wildcard such as ``0.0.0.0:8080``
+            logs a warning.
         metadata: Arbitrary strings that are visible to clients.
         weight: The instance's relative share of requests; 0 to receive none.
         zone: The availability zone of the instance.
@@ -709,6 +710,9 @@ def serving(
     Only the worker that holds the registration runs `check`. A worker that takes over runs it immediately, and the
     instance keeps its state until that check has finished. If that worker is suspended or holds the GIL for longer than
     the TTL, the server is not registered until the worker resumes or exits.
+
+    If the login or the permission is refused, an error is logged, and the registration is retried at intervals of up to
+    a minute. `coord.Client.failures` lists it until it is accepted.
 
     Open this object in the main thread, after the server has installed its signal handlers.
 

@@ -38,7 +38,6 @@ _RETRY_FACTOR: Final = 1.125
 """A retry comes at most about an eighth of the outage late. With 2, an outage of 0.7 s caused elections."""
 
 _LENGTH: Final = struct.Struct(">I")
-_NO_RESPONSE: Final = "closed without a response; the member may refuse our certificate"
 
 
 class Rejected(ConnectionError):
@@ -123,7 +122,7 @@ class OutgoingConnection:
 
         try:
             async with asyncio.timeout(_CONNECT_SECONDS):
-                await _read_response(reader)
+                await _read_response(reader, secure=parse_url(self.url).secure)
             self._transport = writer.transport
             self.connected_at = loop.time()
             self._opened()
@@ -151,7 +150,7 @@ class OutgoingConnection:
         return reader, writer
 
 
-async def _read_response(reader: asyncio.StreamReader) -> None:
+async def _read_response(reader: asyncio.StreamReader, *, secure: bool) -> None:
     """Read the response to the Upgrade request.
 
     Raises:
@@ -164,7 +163,8 @@ async def _read_response(reader: asyncio.StreamReader) -> None:
             reason = await reader.readuntil(b"\n")
             raise Rejected(reason.decode(errors="replace").strip())
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ConnectionResetError) as error:
-        raise ConnectionError(_NO_RESPONSE) from error
+        hint = "; the member may refuse our certificate" if secure else ""
+        raise ConnectionError(f"closed without a response{hint}") from error
 
 
 class IncomingConnection:

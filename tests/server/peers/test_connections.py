@@ -1,0 +1,29 @@
+"""How a member explains a connection that another member has closed."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from coord.server.config.security import Security
+from coord.server.peers.connections import OutgoingConnection
+from coord.server.transport.certificates import Certificates
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_a_certificate_is_suspected_only_with_tls(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    reader = asyncio.StreamReader()
+    reader.feed_eof()
+    monkeypatch.setattr(OutgoingConnection, "_connect", AsyncMock(return_value=(reader, Mock())))
+    errors: asyncio.Queue[object] = asyncio.Queue()
+
+    connection = OutgoingConnection(
+        [f"{scheme}://127.0.0.1:1"], "/", Certificates(Security()), tuple, Mock(), errors.put_nowait
+    )
+    text = str(await errors.get())
+    await connection.stop()
+
+    assert "closed without a response" in text
+    assert ("certificate" in text) == (scheme == "https")
