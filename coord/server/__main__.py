@@ -22,6 +22,7 @@ from coord.server.runtime import logs
 from coord.server.version import ETCD_VERSION
 
 _CONFIG_FILE = "config-file"
+_STDERR = 2  # the descriptor, because `sys.stderr` is None if it was closed
 
 
 def run(argv: Sequence[str] | None = None) -> int:
@@ -45,7 +46,7 @@ def run(argv: Sequence[str] | None = None) -> int:
         return 0
 
     try:
-        config = configure(words, os.environ)
+        config = configure(words, os.environ, terminal=os.isatty(_STDERR))
     except flags.FlagError as error:
         # The full help is a hundred lines long and would push the error off the screen.
         sys.stderr.write(f"{error}\nUsage: coord server [flags]; coord server --help lists them\n")
@@ -62,7 +63,7 @@ def run(argv: Sequence[str] | None = None) -> int:
     return serve(config)
 
 
-def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
+def configure(words: Sequence[str], environ: Mapping[str, str], *, terminal: bool = False) -> ServerConfig:
     """Build the configuration from flags and environment variables. A configuration file overrides both, as in etcd.
 
     Raises:
@@ -80,7 +81,7 @@ def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
         return flags.build(file_settings, warnings)
 
     environment_settings, warnings = from_environment(given, environ)
-    return flags.build({**environment_settings, **given}, warnings)
+    return flags.build({**environment_settings, **given}, warnings, terminal=terminal)
 
 
 def _versions() -> str:

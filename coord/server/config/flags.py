@@ -127,8 +127,8 @@ _ZERO_MEANS_DEFAULT = (
 """etcd accepts 0 or an empty value for these flags, and generated configuration files contain such values."""
 
 
-def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfig:
-    """Create a validated configuration from raw flag values.
+def build(given: Mapping[str, str], warnings: Sequence[str] = (), *, terminal: bool = False) -> ServerConfig:
+    """Create a validated configuration from raw flag values. `terminal` is whether standard error is a terminal.
 
     Raises:
         ConfigError: If a setting is invalid.
@@ -142,6 +142,9 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     if config.discovery.domain and not config.peer_security.trusted_ca_file:
         # As in etcd. A forged SRV record could otherwise point to any host with a certificate from a public CA.
         config.peer_security = replace(config.peer_security, server_name=config.discovery.domain)
+
+    # A terminal alone is no sign of a person: etcd's tests run the server in one, and parse each line as JSON.
+    config.interactive = terminal and set(given) <= {"data-dir"}
 
     config.warnings += warnings
     _warn_of_ignored_flags(config, values)
@@ -247,7 +250,7 @@ def _warn_of_ignored_flags(config: ServerConfig, values: Mapping[str, Value]) ->
 
 def _warn_of_defaults(config: ServerConfig, given: Mapping[str, str]) -> None:
     """Add warnings about defaults that are often wrong."""
-    if "name" not in given:
+    if "name" not in given and not config.interactive:
         config.warnings.append("it's recommended to set the 'name' flag; 'default' can cause conflicts in a cluster")
     if "data-dir" not in given:
         config.warnings.append(f"'data-dir' was empty; using default {config.directory}")

@@ -120,6 +120,8 @@ class ServerConfig:
         idle_stop_s: Exit after this long with no connections or leases; 0 to disable. Used by the local server.
         ready_fd: A file descriptor that receives ``ready`` and a newline once the server is serving clients; -1 for
             none.
+        interactive: True if the server was started in a terminal with no setting other than the data directory. It then
+            ends its start with a plain line for the user.
         warnings: Configuration problems that should be logged.
     """
 
@@ -190,6 +192,7 @@ class ServerConfig:
     backup_keep: int = 24
     idle_stop_s: float = 0.0
     ready_fd: int = -1
+    interactive: bool = False
     warnings: list[str] = field(default_factory=list)
 
     @property

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from coord._core.version import __version__
 from coord._system import event_loops, local_sockets, processes
 from coord.errors import CoordError
 from coord.server.config.errors import require_package
@@ -188,6 +189,11 @@ async def _first(*works: Awaitable[Any]) -> None:
 
 
 def _notify_ready(config: ServerConfig) -> None:
+    """Report that the server is ready to whoever has started it: a user, a parent process or systemd."""
+    if config.interactive:
+        url = config.advertise_client_urls[0]
+        sys.stderr.write(f"coord {__version__} is ready. To use it, set COORD_ENDPOINTS={url}\n")
+
     _notify_ready_fd(config.ready_fd)
     notify_systemd("READY=1")
 
