@@ -308,3 +308,22 @@ def test_pages_run_no_stored_script(sample, visit):
     for path in hostile_data(client, [HTML]):
         load(page, root + path)
         assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0
+
+
+def test_the_navigation_leaves_room_on_a_phone(sample, visit):
+    url, _ = sample
+    page = visit(url, "cluster")
+
+    page.set_viewport_size({"width": 390, "height": 664})
+
+    assert page.locator("#main").bounding_box()["y"] < 664 / 3
+    for link in page.locator("#nav a").all():
+        expect(link).to_be_in_viewport(ratio=1)
+
+
+def test_the_cluster_page_names_the_bundled_server(sample, visit):
+    url, _ = sample
+
+    page = visit(url, "cluster")
+
+    expect(page.locator("#main")).to_contain_text(f"coord {coord.__version__} (API ")
