@@ -10,6 +10,7 @@ import pytest
 import coord
 from coord._core import events
 from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChanged, Lost, Released
+from tests.support.leases import revoke_unnoticed
 from tests.support.waiting import until
 
 
@@ -118,7 +119,7 @@ def test_a_lock_whose_key_was_deleted_is_lost(client, seen):
 def test_a_lost_lease_is_reported_once(client, seen):
     held = client.lock("a", ttl=1).acquire()
 
-    client.lease.revoke(held.lease)
+    revoke_unnoticed(client, held.lease)
     assert held.lost.wait(20)
     assert not held.release()
 

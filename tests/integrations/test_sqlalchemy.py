@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 import coord
 from coord.errors import LeadershipLost, LockLost
 from coord.integrations.sqlalchemy import fence, fences
+from tests.support.leases import revoke_unnoticed
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
         old = client.lock("stock").acquire()
         write(engine, old)
 
-        client.lease.revoke(old.lease)
+        revoke_unnoticed(client, old.lease)
         with client.lock("stock") as new:
             write(engine, old)  # no other owner has written yet
             write(engine, new)
@@ -49,7 +50,7 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
 def test_a_former_leader_is_refused(engine: Engine) -> None:
     with coord.connect("memory://") as client:
         old = client.election("cron").campaign("first")
-        client.lease.revoke(old.lease)
+        revoke_unnoticed(client, old.lease)
 
         with client.election("cron").lead("second") as new:
             write(engine, new)

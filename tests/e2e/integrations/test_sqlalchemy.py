@@ -16,6 +16,7 @@ import coord
 from coord.errors import LockLost
 from coord.integrations.sqlalchemy import fence, fences
 from tests.e2e.support.subprocesses import Subprocess
+from tests.support.leases import revoke_unnoticed
 from tests.support.servers import ServerProcess
 
 NOT_APPLICABLE = {"clean_shutdown": "it runs nothing in the background, and the lock is not its own"}
@@ -23,6 +24,7 @@ NOT_APPLICABLE = {"clean_shutdown": "it runs nothing in the background, and the 
 WRITER = """
 import sys
 import coord
+from tests.support.leases import revoke_unnoticed
 from coord.integrations.sqlalchemy import fence
 from sqlalchemy import create_engine, text
 
@@ -73,7 +75,7 @@ def test_works(engine: Engine, client: coord.Client) -> None:
     write(engine, old, "first")
     write(engine, old, "first again")
 
-    client.lease.revoke(old.lease)
+    revoke_unnoticed(client, old.lease)
     with client.lock("stock") as new:
         write(engine, new, "second")
         with pytest.raises(LockLost, match="a later owner has already written"):
@@ -118,7 +120,7 @@ def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coor
     with engine.begin() as connection:
         fence(connection, old)
 
-        client.lease.revoke(old.lease)
+        revoke_unnoticed(client, old.lease)
         with client.lock("stock") as new, engine.connect() as other:
             other.execute(text("SET lock_timeout = '100ms'"))
             with pytest.raises(OperationalError, match="lock timeout"):

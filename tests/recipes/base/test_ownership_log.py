@@ -17,6 +17,7 @@ from coord.ops import Delete, Txn
 from coord.testing.server import FaultyServer
 from coord.types import Locks, Once, RLock, RWLock, Semaphore, Unique
 from tests.support.direct_backend import DirectBackend, Sandbox
+from tests.support.leases import revoke_unnoticed
 from tests.support.waiting import PATIENCE, until
 
 
@@ -182,7 +183,7 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
         until(lambda: running.is_set() and part.owned and logged(caplog, logging.INFO), "all have started")
 
         if fault == "revocation":
-            client.lease.revoke(client.session(3).lease)
+            revoke_unnoticed(client, client.session(3).lease)
         elif fault == "deletion":
             leased = [item.key for item in client.range("", prefix=True).items if item.lease]
             client.txn().then(*map(Delete, leased)).commit()
