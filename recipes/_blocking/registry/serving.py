@@ -29,8 +29,9 @@ from coord.errors import (
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.recipe import Background, RecipeClient
-from coord.recipes._base.retry import retry_forever
+from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import (
     AddressLock,
     GunicornMaster,
@@ -255,14 +256,15 @@ class Serving(Checked):
         """Wait to become the worker that registers the address, and keep it registered until the task is stopped."""
         layout = self._options.get("layout", "coord")
         cluster = sorted(backend.endpoints)  # not its ID, which servers with default settings share
+        options: Any = {"id": id_of_address(address, layout), **self._options}
+        key = new_instance(self._service, address, id=options["id"], layout=layout).key
 
         with closing(AddressLock(self._service, address, layout, backend.namespace, cluster)) as lock:
             # Without another worker, a stored registration is that of a crashed server, and its health is outdated.
             takes_over = not lock.take() or self._master.listening
-            self._wait_for_lock(backend, lock)
+            self._wait_for_lock(backend, lock, key)
             served_address(self._address)  # raises if the previous worker left because of a second port
 
-            options: Any = {"id": id_of_address(address, layout), **self._options}
             registration = Registration(self._client, self._service, address, **options)
             registration._shared = True  # the key must outlive this worker until another has taken over
             # A shared ID is logged as a mistake only if the label has it. Leave out the default ID, which servers
@@ -286,13 +288,19 @@ class Serving(Checked):
             finally:
                 registration.close()
 
-    def _wait_for_lock(self, backend: Backend, lock: AddressLock) -> None:
-        """Wait for as long as another worker registers the server."""
-        accepted_at = backend.now() + SUCCESSOR_SECONDS  # a worker that is refused releases the lock before then
+    def _wait_for_lock(self, backend: Backend, lock: AddressLock, key: bytes) -> None:
+        """Wait for as long as another worker registers the server. Forget a refusal once it has stored `key`."""
+        read_at = backend.now() + SUCCESSOR_SECONDS  # a worker that is refused releases the lock before then
         while not lock.take():
             self._started = True  # probes need not wait for this worker
-            if backend.now() >= accepted_at:
-                self._refusal = None
+
+            # The lock alone proves nothing, because its holder also keeps it during an outage.
+            if self._refusal is not None and backend.now() >= read_at:
+                stored = run_blocking(Retrier(backend, deadline=None).read(Get(key)))
+                if stored.items:
+                    self._refusal = None
+                read_at = backend.now() + SUCCESSOR_SECONDS
+
             run_blocking(backend.sleep(until=backend.now() + POLL_SECONDS))
 
     def _open_registration(self, backend: Backend, registration: Registration) -> None:

@@ -108,8 +108,33 @@ def test_a_refusal_is_forgotten_when_another_worker_has_registered(
         until(lambda: client.failures, "the login is refused")
 
         stack.enter_context(root.serving("orders", ADDRESS, drain=0))
+        until(lambda: root.instances("orders"), "the other worker has registered")
+        root.auth.grant("shop", "", prefix=True)
+        root.auth.change_password("shop", "wrong")
 
         until(lambda: not client.failures, "it has left the registration to the other worker")
+
+
+def test_a_refusal_is_kept_while_the_other_worker_has_stored_nothing(
+    root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The other worker holds the lock of the address without registering, as it would during an outage."""
+    attempts: list[None] = []
+
+    def never_take(lock: object) -> bool:
+        attempts.append(None)
+        return False
+
+    monkeypatch.setattr(serving, "SUCCESSOR_SECONDS", 0)
+    with connect(root, "wrong") as client, client.serving("orders", ADDRESS, drain=0):
+        until(lambda: client.failures, "the login is refused")
+
+        monkeypatch.setattr(serving.AddressLock, "take", never_take)
+        root.auth.grant("shop", "", prefix=True)
+        root.auth.change_password("shop", "wrong")
+        until(lambda: len(attempts) > 5, "it has waited for the other worker")
+
+        assert client.failures
 
 
 def test_register_raises_the_refusal(root: coord.Client) -> None:
