@@ -114,10 +114,7 @@ class Readiness:
         leaving = any(serving.leaving for serving in servings)
         refused = any(serving._refused for serving in servings)
         broken = any(failure.fatal for failure in failures)
-
-        # Jobs that a refused login has ended do not start again when the password is accepted.
-        login_refused = any(isinstance(failure.error, AuthenticationFailed) for failure in failures)
-        incomplete = login_refused and not self._was_ready
+        incomplete = not self._was_ready and _refusal_has_ended_work(failures, servings)
 
         ready = started and not (leaving or refused or broken or incomplete)
         if ready:
@@ -138,6 +135,17 @@ class Readiness:
             Mailbox().wait(seconds)
         else:
             await asyncio.sleep(seconds)
+
+
+def _refusal_has_ended_work(failures: Sequence[BackgroundFailure], servings: Sequence[Serving]) -> bool:
+    """Return whether a refused start has ended jobs. Unlike a registration, they do not start again afterwards."""
+    errors = [failure.error for failure in failures]
+    if any(isinstance(error, AuthenticationFailed) for error in errors):
+        return True
+
+    # A permission that only one job lacks is no refused start.
+    start_was_refused = any(serving._was_refused for serving in servings)
+    return start_was_refused and any(isinstance(error, PermissionDenied) for error in errors)
 
 
 async def _result(value: Any) -> Any:

@@ -25,5 +25,10 @@ class Serving(Protocol):
         """Whether coord's server has refused the registration."""
         ...
 
+    @property
+    def _was_refused(self) -> bool:
+        """Whether coord's server has refused the first registration, even if it has accepted a retry."""
+        ...
+
 
 open_servings: Final = Retained[Serving]()

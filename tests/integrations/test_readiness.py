@@ -192,6 +192,22 @@ def a_job_that_a_refused_start_has_ended(deployment: Deployment) -> None:
     until(lambda: worker.status() == 200, "nothing else keeps it from being ready")
 
 
+def a_job_that_a_start_without_permission_has_ended(deployment: Deployment) -> None:
+    deployment.shorten_first_probe()
+    deployment.allow("other/")
+    worker = deployment.start()
+    handle = coord.queue("mail").consume(print).start()
+    until(lambda: not handle.running, "the job is refused")
+    until(lambda: "was refused, and will be retried" in deployment.caplog.text, "the registration is refused")
+
+    deployment.allow("shop/")
+    until(lambda: deployment.registered() and worker.probe()[1]["failures"] == 1, "only the job is left")
+    assert worker.status() == 503
+
+    handle.stop()
+    until(lambda: worker.status() == 200, "nothing else keeps it from being ready")
+
+
 def a_job_that_a_refused_login_ends_later(deployment: Deployment) -> None:
     worker = deployment.start(service=None)
     assert worker.status() == 200
@@ -336,6 +352,7 @@ def leaving(deployment: Deployment) -> None:
         a_wrong_password_that_becomes_right,
         a_service_whose_password_becomes_right,
         a_job_that_a_refused_start_has_ended,
+        a_job_that_a_start_without_permission_has_ended,
         a_job_that_a_refused_login_ends_later,
         a_wrong_password,
         a_password_that_stays_wrong,

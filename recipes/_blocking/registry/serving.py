@@ -132,6 +132,7 @@ class Serving(Checked):
         self._leaving = False
         self._started = False  # this worker has registered the server, or has found that another one does
         self._refusal: RequestRefused | None = None  # why the first registration is being retried
+        self._was_refused = False
         self._registration: Registration | None = None
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
@@ -247,6 +248,7 @@ class Serving(Checked):
                 if type(error) is not type(self._refusal):  # a series of equal errors is logged once
                     logger.error("the registration of %r was refused, and will be retried: %s", self._service, error)
                 self._refusal = error
+                self._was_refused = True
 
             # The `AddressLock` is free during the pause, so that the other workers learn of the refusal too.
             pause = exponential_delay(refusals, FIRST_REFUSAL_PAUSE_SECONDS, MAX_REFUSAL_PAUSE_SECONDS)
