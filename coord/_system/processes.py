@@ -37,10 +37,17 @@ def call_for_main_thread(function: Callable[[], object]) -> None:
     Under gevent, all threads share that one, and a signal handler runs in whichever of them is computing. `SystemExit`
     would end only that thread, so the call is left to gevent's hub, which raises the exception in the main one.
     """
-    if _threads_are_greenlets() and threading.get_ident() != threading.main_thread().ident:
+    if _threads_are_greenlets() and _is_secondary_thread():
         sys.modules["gevent"].get_hub().loop.run_callback_threadsafe(function)
     else:
-        function()  # immediately, because the hub does not run while the main thread is computing
+        function()  # immediately, because the hub does not run while a greenlet is computing
+
+
+def _is_secondary_thread() -> bool:
+    """Return whether `threading` has started the caller. gevent itself passes on a plain greenlet's `SystemExit`."""
+    if threading.get_ident() == threading.main_thread().ident:
+        return False
+    return not isinstance(threading.current_thread(), threading._DummyThread)
 
 
 def signal_main_thread(number: int) -> None:

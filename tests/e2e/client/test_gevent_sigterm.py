@@ -47,11 +47,21 @@ def main():
     signal.raise_signal(signal.SIGTERM)  # the hub gets no turn after this
 """
 
+IN_A_GREENLET = """
+def work():
+    signal.raise_signal(signal.SIGTERM)
+    print("the greenlet continued")
+
+def main():
+    import gevent
+    gevent.spawn(work).join()
+"""
+
 
 @pytest.mark.parametrize(
     "definition",
-    [AFTER_SERVING, IN_ANOTHER_THREAD, IN_THE_MAIN_THREAD],
-    ids=["after serving", "in another thread", "in the main thread"],
+    [AFTER_SERVING, IN_ANOTHER_THREAD, IN_THE_MAIN_THREAD, IN_A_GREENLET],
+    ids=["after serving", "in another thread", "in the main thread", "in a greenlet"],
 )
 def test_sigterm_raises_system_exit_in_the_main_thread(server: ServerProcess, definition: str) -> None:
     command = [sys.executable, "-c", PROGRAM.format(definition=definition), server.endpoint]
