@@ -129,7 +129,7 @@ def test_a_refusal_is_kept_while_the_other_worker_has_stored_nothing(
     with connect(root, "wrong") as client, client.serving("orders", ADDRESS, drain=0):
         until(lambda: client.failures, "the login is refused")
 
-        monkeypatch.setattr(serving.AddressLock, "take", never_take)
+        monkeypatch.setattr(f"{serving.__name__}.AddressLock.take", never_take)
         root.auth.grant("shop", "", prefix=True)
         root.auth.change_password("shop", "wrong")
         until(lambda: len(attempts) > 5, "it has waited for the other worker")
