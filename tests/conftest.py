@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import gc
+import inspect
 import itertools
 import os
 import signal
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import closing
 
 import pytest
@@ -90,6 +93,19 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
             item.add_marker(pytest.mark.filterwarnings("ignore:.* is released, because:RuntimeWarning"))
         if item.get_closest_marker("real_time"):
             item.add_marker(pytest.mark.flaky(reruns=2, only_rerun=f"^{TooSlow.__name__}"))
+        if (marker := item.get_closest_marker("asyncio_timeout")) and inspect.iscoroutinefunction(item.obj):
+            item.obj = _with_timeout(item.obj, *marker.args)
+
+
+def _with_timeout(test: Callable[..., Awaitable[None]], seconds: float) -> Callable[..., Awaitable[None]]:
+    """Cancel the test's own task at the limit. pytest-timeout raises in any running task, which may swallow that."""
+
+    @functools.wraps(test)
+    async def limited(**fixtures: object) -> None:
+        async with asyncio.timeout(seconds):
+            await test(**fixtures)
+
+    return limited
 
 
 @pytest.hookimpl(tryfirst=True)  # before fixtures of any scope create clients

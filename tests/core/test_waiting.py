@@ -63,7 +63,7 @@ def test_join_respects_its_time_limit() -> None:
     assert join(thread)
 
 
-@pytest.mark.timeout(20)
+@pytest.mark.asyncio_timeout(20)
 async def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_without_limit() -> None:
     lock = async_mutex()
     await lock.acquire()

@@ -22,7 +22,7 @@ from tests.client.scripted_server import Connection, ScriptedServer
 
 SECONDS = 20.0
 
-pytestmark = pytest.mark.timeout(SECONDS)
+pytestmark = pytest.mark.asyncio_timeout(SECONDS)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from coord.server.transport.handler_table import Context
 from tests.server.api.harness import MemberApi, enable_users, hold_read_barrier
 from tests.server.transport.fakes import FakeCall, FakeStream
 
-pytestmark = pytest.mark.timeout(20)
+pytestmark = pytest.mark.asyncio_timeout(20)
 
 PUT = {"request_put": {"key": b"k"}}
 LEADER = {"name": b"k", "key": b"k/7", "rev": 1, "lease": 7}

@@ -14,7 +14,7 @@ from coord.server.watch.stream import QUEUE_RESPONSES
 from tests.server.api.harness import MemberApi
 from tests.server.transport.grpc_client import GrpcClient
 
-pytestmark = pytest.mark.timeout(20)
+pytestmark = pytest.mark.asyncio_timeout(20)
 
 CREATE = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
