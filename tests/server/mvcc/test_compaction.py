@@ -1,3 +1,10 @@
+"""Compaction, which deletes the records of old revisions in the background.
+
+An empty store is at revision 1, and `write` makes one revision for each key, so the first key gets revision 2.
+`schedule_compaction` only sets the revision to compact at. The records are deleted as the generator `compact_steps` is
+iterated, at most `BATCH` of them per step. `records` counts those that are still stored.
+"""
+
 from __future__ import annotations
 
 import pytest
@@ -33,6 +40,7 @@ def records(backend: MemoryBackend) -> int:
 
 
 def test_compaction_yields_between_batches(store, backend):
+    """Each of 1500 keys is written three times. Deleting the 3000 old records in one step would stall the server."""
     for _ in range(3):
         write(store, *(b"%d" % number for number in range(1500)))
 
@@ -47,16 +55,20 @@ def test_compaction_yields_between_batches(store, backend):
 
 
 def test_a_key_with_a_long_history_is_compacted_in_batches(store, backend):
+    """All 3500 records belong to one key, so pausing only between keys would delete them in a single step."""
     write(store, *[b"k"] * 3500)
     store.schedule_compaction(store.revision)
 
     # After each batch: the records in the backend, and the old revisions in the index.
     left = [(records(backend), len(store.index.history[b"k"]) // HISTORY_ITEM_LEN) for _ in compact_steps(store)]
+
+    # Each step deletes `BATCH` records. The index has one fewer, because its history omits the current revision.
     assert left == [(count, count - 1) for count in range(3500 - BATCH, 1, -BATCH)]
     assert records(backend) == 1
 
 
 def test_compaction_continues_after_a_restart(store, backend):
+    # The key a gets revisions 2 and 3, and b gets 4 and 5.
     write(store, b"a", b"a", b"b", b"b")
     store.schedule_compaction(4)
 
@@ -69,11 +81,14 @@ def test_compaction_continues_after_a_restart(store, backend):
     for _ in compact_steps(again):
         pass
     assert not is_compaction_pending(again)
+
+    # `revisions` takes a first revision and a limit. Revision 2 of a is gone, and revision 3 is kept.
     assert again.index.revisions(b"a", 0, 9) == store.index.revisions(b"a", 3, 9)
     assert not is_compaction_pending(restored(copy))
 
 
 def test_a_compaction_scheduled_meanwhile_is_included(store, backend):
+    """A second compaction is scheduled after the first has taken one step. The same generator finishes both."""
     write(store, *[b"k"] * 2500)
 
     store.schedule_compaction(1500)
@@ -88,6 +103,7 @@ def test_a_compaction_scheduled_meanwhile_is_included(store, backend):
 
 
 def test_a_read_in_progress_delays_the_compaction(store, backend):
+    """A long read pins the store before the compaction is scheduled, so revision 2 stays readable until it ends."""
     write(store, b"k", b"k", b"k")
 
     with store.pinned():
@@ -103,14 +119,19 @@ def test_a_read_in_progress_delays_the_compaction(store, backend):
 
 
 def test_a_read_at_the_compact_revision_delays_nothing(store):
+    """A read that begins after the compaction was scheduled cannot need the old records."""
     write(store, b"k", b"k", b"k")
     store.schedule_compaction(4)
     with store.pinned():
+        # The two old records fit in one batch, so the compaction would yield only to wait for the read.
         assert list(compact_steps(store)) == []
     assert not is_compaction_pending(store)
 
 
 def test_the_finished_compaction_is_stored_and_sealed(store, backend):
+    """The compaction records in the backend that it has finished. It is not a log entry, so the backend's applied
+    position, which `seal` sets to index 9 and term 1, must stay as it is.
+    """
     backend.seal(9, 1)
     write(store, b"k", b"k")
 

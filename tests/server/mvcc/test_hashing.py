@@ -1,3 +1,9 @@
+"""The checksum of a store (HashKV), which members compare to detect corruption.
+
+`hash_steps` is a generator that yields the units of work of each step, and `digest` runs it to its end. An empty store
+is at revision 1, and each commit adds one.
+"""
+
 from __future__ import annotations
 
 import google_crc32c.python
@@ -16,6 +22,7 @@ def digest(store: Store, revision: int) -> int:
 
 
 def test_without_the_compiled_extension_the_hash_is_the_same_and_takes_small_steps(monkeypatch):
+    """Pure Python computes a CRC slowly, so a value of 100 KiB, which takes one step in C, is hashed in parts."""
     store = Store(MemoryBackend())
     store.put(b"a", bytes(range(256)) * 400, 0)
     store.commit()
@@ -26,6 +33,8 @@ def test_without_the_compiled_extension_the_hash_is_the_same_and_takes_small_ste
     monkeypatch.setattr(google_crc32c, "implementation", "python")
     monkeypatch.setattr(google_crc32c, "extend", google_crc32c.python.extend)
     assert digest(store, 2) == compiled
+
+    # Six full parts of 16 KiB precede the remainder. Each costs 2 units, plus one for every 32 bytes.
     assert list(hash_steps(store, 2))[:-1] == [514] * 6
 
 
@@ -39,13 +48,20 @@ def test_the_hash_covers_revision_keys_and_records_up_to_the_revision():
     store.commit()
 
     up_to_two = digest(store, 2)
+
+    # As in etcd: the CRC of the bucket's name, followed by each stored key and record.
     expected = crc32c(0, b"key")
     for stored, record in backend.scan(Bucket.KEY):
         expected = crc32c(crc32c(expected, stored), record)
+
+    # The hash at revision 2 differs, because it leaves out the deletion in revision 3.
     assert digest(store, 3) == expected != up_to_two
 
 
 def test_a_tombstone_at_the_compact_revision_is_not_hashed():
+    """A compaction keeps the record of a deletion (a tombstone) at exactly its revision, but a member with an older
+    version may have dropped it. Two stores that differ only in this must not look corrupt.
+    """
     one = Store(MemoryBackend())
     two = Store(MemoryBackend())
     for store in (one, two):
@@ -64,7 +80,11 @@ def test_a_tombstone_at_the_compact_revision_is_not_hashed():
 
 
 def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
-    """As in etcd 3.5: its set of revisions to keep is then empty, and it skips nothing."""
+    """The only key is put in revisions 2 and 3 and deleted in 4, and the store is compacted at 3.
+
+    Revision 3 is hashed although its key no longer exists, both before and after the old record is removed. This is as
+    in etcd 3.5: its set of revisions to keep is then empty, and it skips nothing.
+    """
     store = Store(MemoryBackend())
     for value in (b"1", b"2"):
         store.put(b"k", value, 0)
@@ -85,6 +105,7 @@ def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
 
 
 def test_a_compaction_during_hashing_does_not_change_the_hash():
+    """Each of 300 keys is written twice, so the compaction would delete records that the hashing has yet to read."""
     store = Store(MemoryBackend())
     for number in range(600):
         store.put(b"%d" % (number % 300), b"v" * 100, 0)

@@ -123,6 +123,11 @@ class Pair:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_random_histories(seed, monkeypatch):
+    """Run 150 random writes, reads, compactions and restarts on a real store and on the reference.
+
+    Each `step` asserts that the two agree. At the end, every revision that is not compacted must read the same in both.
+    """
+    # With tiny steps, even this small store needs several for a compaction, so other actions fall between them.
     monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
     for module in ("store", "hash"):
         monkeypatch.setattr(f"coord.server.mvcc.{module}.SLICE", 3)

@@ -1,3 +1,9 @@
+"""The store encodes and decodes protobuf by hand. These tests compare it with the protobuf library.
+
+A record is an encoded `KeyValue`, and a tombstone is the record of a deletion. Both are stored under a revision key,
+which has the revision (`main`) and the position within it (`sub`). `kvs` generates the six fields of a record.
+"""
+
 from __future__ import annotations
 
 import pytest
@@ -37,6 +43,7 @@ def test_a_record_is_the_protobuf_encoding(kv):
     key, create, mod, version, value, lease = kv
     message = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease)
 
+    # The revisions and the version of a stored record are never 0.
     encoded = encode_record(key, create or 1, mod or 1, version or 1, value, lease)
     message.create_revision = create or 1
     message.mod_revision = mod or 1
@@ -62,6 +69,9 @@ def test_fields_are_read_back(kv):
 
 @given(kvs, st.booleans(), st.one_of(st.none(), kvs))
 def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
+    """An encoded event must equal a whole `WatchResponse` with only that event, so that responses can be built by
+    joining events. The event is a put or a deletion, with or without the key's previous record.
+    """
     key, _, mod, _, value, lease = kv
     mod = mod or 1
 
@@ -80,11 +90,13 @@ def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
 
 @given(st.integers(-(2**63), 2**64 - 1))
 def test_varints_read_back(number):
+    """A negative number is encoded as in protobuf, and so is read back as its unsigned 64-bit equivalent."""
     assert read_varint(varint(number), 0)[0] == number & (2**64 - 1)
 
 
 @pytest.mark.parametrize("pair", [(2, 0), (2, 1), (3, 0), (255, 3), (256, 0), (2**40, 2**20)])
 def test_revision_keys_sort_as_revisions(pair):
+    """The backend sorts bytes, so the order of the keys must be that of the changes, also for a tombstone's key."""
     main, sub = pair
     key = revision_key(main, sub)
     assert main_revision(key) == main
@@ -96,13 +108,19 @@ def test_revision_keys_sort_as_revisions(pair):
 
 
 def test_the_first_record_of_a_key_is_a_creation():
+    # The three numbers are the create revision, the mod revision and the version.
     assert is_creation(encode_record(b"k", 5, 5, 1, b"", 0))
     assert not is_creation(encode_record(b"k", 5, 6, 2, b"", 0))
 
 
 def test_the_empty_record_of_a_revision_bump_has_no_key():
+    """Restoring a snapshot with `--bump-revision` stores an empty record, only to raise the revision."""
     assert record_key(b"") == b""
 
 
 def test_consecutive_tombstone_keys():
+    """The keys for 600 deletions in revision 7 are made in one call, and must equal those that are made one by one.
+
+    The positions cross 65,536, where they need a third byte. The suffix "t" marks a tombstone.
+    """
     assert tombstone_keys(7, 65_000, 600) == [revision_key(7, sub) + b"t" for sub in range(65_000, 65_600)]

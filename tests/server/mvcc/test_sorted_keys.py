@@ -1,3 +1,8 @@
+"""`SortedKeys`, a sorted set that keeps its keys in pages.
+
+The tests make the pages tiny with `PAGE_KEYS`, so that the 120 `KEYS` fill many of them.
+"""
+
 from __future__ import annotations
 
 import random
@@ -12,6 +17,7 @@ KEYS = sorted(b"%02d%b" % (number, suffix) for number in range(60) for suffix in
 
 @pytest.mark.parametrize("page_keys", [1, 3, 8])
 def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After each of 1000 random changes, the contents and a random range must equal those of a plain `set`."""
     monkeypatch.setattr(sorted_keys, "PAGE_KEYS", page_keys)
     rng = random.Random(page_keys)
     model = set(rng.sample(KEYS, 40))
@@ -46,6 +52,7 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
 
 
 def test_removing_keys_one_by_one_merges_their_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After all keys are removed in random order, one empty page is left, and not one for every page there was."""
     monkeypatch.setattr(sorted_keys, "PAGE_KEYS", 8)
     keys = SortedKeys(KEYS)
     for key in random.Random(0).sample(KEYS, len(KEYS)):

@@ -1,3 +1,9 @@
+"""What the multi-version store writes to its backend, and what it reads from there after a restart.
+
+An empty store is at revision 1. The helpers `put` and `delete` each commit one revision and return it. `restored`
+builds a new store from the backend, as a restart does. A tombstone is the record of a deletion.
+"""
+
 from __future__ import annotations
 
 import pytest
@@ -34,6 +40,8 @@ def store(backend):
 def test_the_keys_on_disk_are_etcds(store, backend):
     put(store, b"k", b"v")
     delete(store, b"k")
+
+    # A key is the revision (8 bytes), "_", the position within the revision (8 bytes), and "t" for a deletion.
     assert [(key.hex(), value) for key, value in backend.scan(Bucket.KEY)] == [
         ("0000000000000002" + "5f" + "0000000000000000", encode_record(b"k", 2, 2, 1, b"v", 0)),
         ("0000000000000003" + "5f" + "0000000000000000" + "74", encode_tombstones([b"k"])[0]),
@@ -41,6 +49,7 @@ def test_the_keys_on_disk_are_etcds(store, backend):
 
 
 def test_the_revision_does_not_go_back_over_compacted_tombstones(store, backend):
+    """A restart takes the revision from the newest record. With no record left, it must use the compact revision."""
     put(store, b"k")
     delete(store, b"k")
     put(store, b"l")
@@ -58,6 +67,7 @@ def test_the_revision_does_not_go_back_over_compacted_tombstones(store, backend)
 
 
 def test_a_restored_store_knows_leases_of_live_keys(store, backend):
+    """`load` returns the lease of each key. Only a key's last write counts, and keys without a lease are left out."""
     put(store, b"kept", lease=5)
     put(store, b"moved", lease=5)
     put(store, b"moved", lease=6)
@@ -71,6 +81,7 @@ def test_a_restored_store_knows_leases_of_live_keys(store, backend):
 
 
 def test_an_empty_record_only_raises_the_revision(store, backend):
+    """Restoring a snapshot with `--bump-revision` stores such a record. It must not be loaded as a key."""
     put(store, b"k")
     backend.put(Bucket.KEY, revision_key(1_000_000, 0), b"")
     again = restored(backend)
@@ -80,6 +91,7 @@ def test_an_empty_record_only_raises_the_revision(store, backend):
 
 
 def test_a_missing_record_breaks_an_invariant(store, backend):
+    """The record is deleted from the backend while the index still points to it. The key must not just look absent."""
     put(store, b"k")
     backend.delete(Bucket.KEY, revision_key(2, 0))
     with pytest.raises(InvariantBroken):
