@@ -125,7 +125,11 @@ TestLog.settings = settings(max_examples=60, stateful_step_count=30, deadline=No
 
 @given(st.lists(st.integers(0, 6), max_size=8), st.integers(1, 12))
 def test_a_range_is_limited_by_size(sizes: list[int], max_size: int):
-    """The result does not depend on how much of the log is on disk."""
+    """A read returns as many entries as fit in `max_size` bytes, and at least one.
+
+    `sizes` are the sizes of the entries. The result must not depend on how many of them are already in storage
+    (`stable`) and how many only in memory, so every split is tried.
+    """
     entries = [Entry(1, index, NORMAL, b"x" * size) for index, size in enumerate(sizes, 1)]
 
     cuts = []

@@ -1,4 +1,9 @@
-"""Tests of `MemoryStorage`."""
+"""Tests of `MemoryStorage`.
+
+`log(1, 2, 2)` is a storage whose entries 1, 2 and 3 have these terms. `entries(3, 1, 1)` is a list of entries from
+index 3 on, with the terms 1 and 1. Each entry has five bytes of data. `storage.entries` takes the first index, the end
+(exclusive) and a limit in bytes.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +33,16 @@ def terms(storage: MemoryStorage) -> list[int]:
 
 
 def test_a_gap_is_an_error():
+    """The log ends at index 1, and the appended entry has index 3."""
     with pytest.raises(InvariantBroken):
         log(1).append(entries(3, 1))
 
 
 def test_compaction():
+    """Compacting at an index removes the entries up to and including it, but keeps that entry's term.
+
+    An index that is already compacted, or is beyond the end of the log, is refused.
+    """
     storage = log(1, 2, 3, 4)
     storage.compact(1)
     assert storage.first_index() == 2
@@ -56,6 +66,7 @@ def test_compaction():
 
 
 def test_compacted_and_missing_entries():
+    """Only entries 3 and 4 are left. Reading before them raises `Compacted`, and reading after them `Unavailable`."""
     storage = log(1, 2, 3, 4)
     storage.compact(2)
     with pytest.raises(Compacted):
@@ -72,22 +83,30 @@ def test_compacted_and_missing_entries():
 def test_entries_that_were_compacted_meanwhile_are_skipped():
     storage = log(1, 1, 1)
     storage.compact(3)
+
+    # Of the entries 2 to 4, only the last is not compacted.
     storage.append(entries(2, 1, 1, 1))
     assert [entry.index for entry in storage.entries(4, 5, 100)] == [4]
+
+    # Entry 2 alone is ignored. It must not truncate the log, as an append at an earlier index otherwise does.
     storage.append(entries(2, 1))
     assert storage.last_index() == 4
 
 
 def test_an_older_snapshot_is_refused():
+    """With a snapshot at index 2, another at that index can neither be created nor installed."""
     storage = log(1, 2)
     other = ConfState((1,))
     assert storage.create_snapshot(2, other) == SnapshotMetadata(2, 2, other) == storage.snapshot()
+
+    # Creating a snapshot removes no entries.
     assert storage.first_index() == 1
     with pytest.raises(SnapshotOutOfDate):
         storage.create_snapshot(2, CONF)
     with pytest.raises(SnapshotOutOfDate):
         storage.install(SnapshotMetadata(2, 2, CONF))
 
+    # A newer snapshot, at index 9 and term 4, is accepted and replaces the whole log.
     storage.install(SnapshotMetadata(9, 4, CONF))
     assert storage.first_index() == 10
     assert storage.last_index() == 9
@@ -97,12 +116,17 @@ def test_an_older_snapshot_is_refused():
 
 @pytest.mark.parametrize(("size", "count"), [(0, 1), (4, 1), (9, 1), (10, 2), (14, 2), (15, 3), (99, 3)])
 def test_limit_size_returns_at_least_one_entry(size: int, count: int):
+    """`count` of three five-byte entries fit in `size` bytes. The first is returned even if it does not fit."""
     assert len(limit_size(entries(1, 1, 1, 1), size)) == count
     assert limit_size([], size) == []
 
 
 def test_compaction_index():
-    """After random appends, replacements and compactions."""
+    """`compaction_index` returns where to compact so that at most `size` bytes of entries remain.
+
+    It relies on a running total of the sizes, which must still be right after random appends, replacements and
+    compactions.
+    """
     draw = random.Random(7)
     for _ in range(200):
         storage = MemoryStorage(CONF)
