@@ -1,4 +1,7 @@
-"""Alarms: activating, listing, deactivating, and the commands that they forbid."""
+"""Alarms: activating, listing, deactivating, and the commands that they forbid.
+
+`machine` is the state machine of one member, in memory. `machine.alarm` applies an alarm request to it.
+"""
 
 from __future__ import annotations
 
@@ -20,5 +23,6 @@ def listed(response: pb.AlarmResponse) -> list[tuple[int, int]]:
 
 
 def test_activating_no_alarm_does_nothing(machine):
+    """`NONE` is not a real alarm, so activating it stores nothing. In a GET request, it asks for all alarms."""
     assert listed(machine.alarm(ACTIVATE, pb.NONE)) == []
     assert listed(machine.alarm(GET, pb.NONE)) == []

@@ -1,4 +1,9 @@
-"""Users, roles and tokens in the state machine."""
+"""Users, roles and tokens in the state machine.
+
+`Machine` wraps the state machine (`sm`) of one member, in memory. `apply` applies a command as if it came from the log,
+and `restarted` loads a new one from the stored data. `with refusal(status)` expects `Refused` with that status.
+`keys(*ranges)` is the set of sample keys in these ranges.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +40,8 @@ def keys(*ranges: KeyRange) -> set[bytes]:
 
 @given(st.lists(RANGES, max_size=6), RANGES)
 def test_a_range_is_permitted_if_all_its_keys_are(granted: list[KeyRange], wanted: KeyRange) -> None:
+    """Several granted ranges may cover the wanted one only together. The answer is checked key by key on a sample."""
+    # An empty range, which ends before it starts, is not checked.
     if keys(wanted):
         permitted = KeyRanges(bounds(*key_range) for key_range in granted).contain(*bounds(*wanted))
         assert permitted == (keys(wanted) <= keys(*granted))
@@ -53,13 +60,18 @@ def test_users_and_roles_survive_a_restart() -> None:
     before = machine.sm.auth
     after = machine.restarted().sm.auth
     assert after.enabled is True
+
+    # Each of the four changes to users and roles raised the revision. Enabling authentication did not.
     assert after.revision == 5
+
+    # The request had the hash in base64.
     assert after.password_of("root") == b"hash"
     assert after.user("root") == before.user("root")
     assert after.role("r") == before.role("r")
 
 
 def test_names_that_the_database_cannot_store() -> None:
+    """A name of `MAX_NAME_BYTES` is accepted. A longer one is refused before it reaches the database."""
     machine = Machine()
     machine.apply(user_add=pb.AuthUserAddRequest(name="x" * MAX_NAME_BYTES))
     with refusal(statuses.REQUEST_TOO_LARGE):
@@ -67,6 +79,7 @@ def test_names_that_the_database_cannot_store() -> None:
 
 
 def test_use_keeps_a_token_alive_and_time_ends_it() -> None:
+    """A token expires 10 seconds after its last use. `use` returns the token's user, or None if it is not valid."""
     now = [0.0]
     logins = Logins(lambda: now[0], 10.0)
     logins.add("used", "ann")
@@ -79,6 +92,7 @@ def test_use_keeps_a_token_alive_and_time_ends_it() -> None:
     now[0] = 10.0
     assert [logins.use(token) for token in ("used", "idle", "unknown")] == ["ann", None, None]
 
+    # Removing a user ends only that user's tokens.
     logins.add("new", "bob")
     logins.remove("ann")
     assert [logins.use(token) for token in ("used", "new")] == [None, "bob"]
@@ -109,6 +123,11 @@ ATTACH = pb.PutRequest(key=b"own", lease=7)
     st.lists(RANGES.filter(lambda key_range: bool(keys(key_range))), max_size=4), st.sampled_from(SAMPLE), st.booleans()
 )
 def test_a_put_needs_permission_for_all_keys_of_its_lease(granted: list[KeyRange], extra: bytes, in_txn: bool) -> None:
+    """Ann puts her own key with lease 7, directly or in a transaction.
+
+    At first the lease has only keys in the ranges that are `granted` to her, so the put succeeds; a refusal would
+    raise.
+    """
     state = with_lease(keys(*granted), granted)
     body: dict[str, Any] = {"txn": {"success": [{"request_put": ATTACH}]}} if in_txn else {"put": ATTACH}
     state.apply(Envelope(user="ann", **body))
@@ -118,11 +137,16 @@ def test_a_put_needs_permission_for_all_keys_of_its_lease(granted: list[KeyRange
     with nullcontext() if extra in keys(*granted) else refusal(statuses.PERMISSION_DENIED_STATUS):
         state.apply(Envelope(user="ann", **body))
 
+    # Once that key is gone, she may use the lease again.
     state.apply(Envelope(user="root", delete_range=pb.DeleteRangeRequest(key=extra)))
     state.apply(Envelope(user="ann", **body))
 
 
 def test_the_check_of_a_lease_does_not_visit_all_its_keys() -> None:
+    """A put with a lease needs permission for all of the lease's keys. Here there are 2000, in two granted ranges.
+
+    The keys count how often they are compared. Checking each of them for every put would need thousands of comparisons.
+    """
     visits = 0
 
     class Key(bytes):
@@ -137,6 +161,8 @@ def test_the_check_of_a_lease_does_not_visit_all_its_keys() -> None:
     state = with_lease((), [(b"a/", b"a0"), (b"m/", b"m0")])
     for number in range(2000):
         state.lessor.attach(7, Key(b"%c/%d" % (b"am"[number % 2], number)))
+
+    # The first check sorts the keys of the lease, and is not counted.
     state.apply(Envelope(user="ann", put=ATTACH))
 
     # Count the comparisons of keys that two further puts need.

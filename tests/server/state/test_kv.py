@@ -1,4 +1,9 @@
-"""The state machine: restarts, hashes, members and determinism. tests/conformance covers puts and deletes."""
+"""The state machine: restarts, hashes, members and determinism. tests/conformance covers puts and deletes.
+
+`machine` wraps the state machine (`sm`) of one member, in memory. Its methods apply commands as if they came from the
+log, and `restarted` loads a new one from the stored data. It starts at revision 1, and each put or delete adds one.
+`with refusal(status)` expects `Refused` with that status.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,7 @@ def machine():
 
 
 def test_a_restart_restores_everything(machine):
+    """Keys, their history, a lease, an alarm and a compaction that has not run yet all come back from stored data."""
     machine.grant(7)
     machine.put(b"k", b"1", lease=7)
     machine.put(b"k", b"2", lease=7)
@@ -38,6 +44,8 @@ def test_a_restart_restores_everything(machine):
     assert again.sm.revision == 5
     assert again.sm.compact_revision == 3
     assert again.sm.compaction_pending
+
+    # A zero byte as both key and range end means all keys.
     assert again.range(b"\0", b"\0") == machine.range(b"\0", b"\0")
     assert again.range(b"\0", b"\0", revision=4) == machine.range(b"\0", b"\0", revision=4)
     assert again.sm.lessor.keys_of(7) == [b"k"]
@@ -46,7 +54,10 @@ def test_a_restart_restores_everything(machine):
 
 
 def test_hash_kv_returns_revision_and_compacted_revision(machine):
+    """The argument of `hash_kv` is the revision to hash at, where 0 means the current one."""
     assert machine.hash_kv().hash == 1084519789  # the hash of an empty store
+
+    # -1 means that the store was never compacted.
     assert machine.hash_kv().compact_revision == -1
 
     machine.put(b"k")
@@ -60,10 +71,16 @@ def test_hash_kv_returns_revision_and_compacted_revision(machine):
         machine.hash_kv(2)
     with refusal(FUTURE_REVISION):
         machine.hash_kv(4)
+
+    # A negative revision covers no records, so the hash is that of the empty store.
     assert machine.hash_kv(-1).hash == 1084519789
 
 
 def test_member_attributes_are_kept_and_cluster_responses_have_no_revision(machine):
+    """Member 10 announces its name and client URL, and both survive a restart.
+
+    The put raises the store's revision to 2, yet the header of the response has none.
+    """
     machine.put(b"k")
     machine.sm.members.put(Member(ID=10))
 
@@ -92,8 +109,11 @@ def change(machine, kind, **member):
 
 
 def test_a_removed_member_id_is_never_accepted_again(machine):
+    """Member 1 is removed. Even after a restart, its ID can be neither added nor removed again."""
     assert change(machine, "ADD", ID=1, peerURLs=["http://a:1"]) == [1]
     assert change(machine, "ADD", ID=2, peerURLs=["http://b:1"], isLearner=True) == [1, 2]
+
+    # Two members cannot share a peer URL, and only a learner can be promoted.
     with refusal(PEER_URLS_EXIST):
         change(machine, "ADD", ID=3, peerURLs=["http://a:1"])
     with refusal(PEER_URLS_EXIST):
@@ -113,11 +133,13 @@ def test_a_removed_member_id_is_never_accepted_again(machine):
 
 
 def test_an_entry_of_an_unknown_kind_stops_the_machine(machine):
+    """The entry has no command that this version knows. Skipping it could leave this member with different data."""
     with pytest.raises(InvariantBroken):
         machine.sm.apply(Envelope(version=1))
 
 
 def test_the_same_log_leads_to_the_same_bytes():
+    """Two members apply the same commands at different times. Nothing that they store may depend on their clocks."""
     one = Machine()
     two = Machine()
     two.now = 5e6  # the clocks differ

@@ -39,6 +39,11 @@ async def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.
 
 @pytest.mark.parametrize(("asked", "reported"), [(-5, 8), (2, 8), (8, 8), (60, 60)])
 async def test_the_minimum_ttl_of_the_asked_member_holds_on_all_members(asked: int, reported: int) -> None:
+    """The minimum is 1.5 election timeouts, rounded up: 8 seconds for the member that is asked here.
+
+    It must put the raised TTL into the replicated command. Otherwise a member with a lower minimum would expire the
+    lease earlier than the client was told.
+    """
     slow = ServerConfig(heartbeat_interval_ms=500, election_timeout_ms=5000)
     response, command = await granted_and_proposed(slow, asked)
     assert response == reported

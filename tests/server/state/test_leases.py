@@ -1,4 +1,8 @@
-"""Lease commands: keys, responses and revisions."""
+"""Lease commands: keys, responses and revisions.
+
+`machine` wraps the state machine (`sm`) of a leader, in memory, whose clock is `machine.now`. `grant` takes a lease ID
+and a TTL in seconds. `restarted` loads a new one from the stored data, and makes it the leader.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,8 @@ def test_an_expired_lease_keeps_its_keys_until_it_is_revoked(machine):
     machine.grant(7, 10)
     machine.put(b"k", lease=7)
     machine.now += 10
+
+    # The renewal fails with a TTL of 0, and the lease is due for revocation.
     assert keep_alive(machine, 7) == 0
     assert machine.sm.lessor.due(machine.now) == [7]
     assert machine.keys() == [b"k"]
@@ -35,6 +41,10 @@ def test_an_expired_lease_keeps_its_keys_until_it_is_revoked(machine):
 
 
 def test_a_checkpoint_shortens_the_ttl_under_the_next_leader(machine):
+    """A checkpoint replicates how long a lease has left, so that a new leader does not restart it at its full TTL.
+
+    Lease 99 does not exist, and its checkpoint is ignored.
+    """
     machine.grant(7, 1000)
     machine.apply(
         lease_checkpoint=pb.LeaseCheckpointRequest(

@@ -1,3 +1,15 @@
+"""The lessor, which tracks leases and decides when they expire.
+
+It has no clock: each call is given the time in seconds as `now`. Only the leader's lessor expires leases; `promote` and
+`demote` change that role, and the `lessor` fixture is promoted at time 0. `due` returns the expired leases that the
+leader must revoke, and `forget` removes a lease as its revocation does. `renew` returns the TTL, or 0 if it fails.
+`check_lessor` asserts that the internal tables are consistent.
+
+A checkpoint replicates how long a lease has left, so that a new leader does not restart it at its full TTL.
+`checkpoints` returns those to propose, as (lease, remaining seconds), and `checkpoint` applies one. The lessor from
+`checkpointing()` proposes one when a lease has gone 300 seconds without a renewal.
+"""
+
 from __future__ import annotations
 
 import random
@@ -37,6 +49,7 @@ def restarted(backend: MemoryBackend, keys: dict[bytes, int] | None = None) -> L
 @pytest.mark.parametrize("logged", [1, 2, 3, MAX_TTL])
 @pytest.mark.parametrize("own_minimum", [1, 2, 8])
 def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged):
+    """The member's own minimum TTL must not change the TTL in a log entry, or members would disagree about a lease."""
     lessor = Lessor(backend, min_ttl=own_minimum)
     assert lessor.grant(1, ttl=logged, now=0.0) == logged
     assert lessor.granted_ttl(1) == logged
@@ -44,6 +57,7 @@ def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged):
 
 
 def test_a_lease_id_may_be_negative_but_not_zero(lessor, backend):
+    """IDs are signed, so the sign must survive a restart. The ID 0 means "no lease"."""
     lessor.grant(-7, ttl=5, now=0.0)
     assert -7 in lessor
     assert restarted(backend).granted_ttl(-7) == 5
@@ -62,6 +76,7 @@ def test_due_leases_are_ordered_by_expiry(lessor):
 
 
 def test_no_more_than_the_limit_is_due_at_a_time(lessor):
+    """Ten leases have expired, and are returned four at a time. All ten then count as being revoked."""
     for lease in range(1, 11):
         lessor.grant(lease, ttl=5, now=0.0)
     assert len(lessor.due(now=9.0, limit=4)) == 4
@@ -82,6 +97,7 @@ def test_a_lease_that_is_not_revoked_is_due_again_after_three_seconds(lessor):
 
 
 def test_an_expired_lease_cannot_be_renewed(lessor):
+    """The renewal fails both before and after `due` has reported the lease."""
     lessor.grant(1, ttl=5, now=0.0)
     assert lessor.renew(1, now=5.0) == 0
     assert lessor.is_expired(1, now=5.0)
@@ -109,6 +125,7 @@ def test_leases_are_listed_nearest_expiry_first(lessor):
 
 
 def test_a_pause_of_the_process_lengthens_every_lease(lessor):
+    """The process was frozen for 60 seconds, in which nobody could renew, so the expiries move to 65 and 67."""
     lessor.grant(1, ttl=5, now=0.0)
     lessor.grant(2, ttl=7, now=0.0)
 
@@ -117,12 +134,15 @@ def test_a_pause_of_the_process_lengthens_every_lease(lessor):
     assert lessor.remaining(1, now=64.0) == 1.0
     assert lessor.due(now=65.0) == [1]
 
+    # A lease granted after the pause is not extended: it expires at 70. Lease 1 is still not revoked, and so is due
+    # again at 68.
     lessor.grant(3, ttl=5, now=65.0)
     assert lessor.next_due() == 67.0
     assert lessor.due(now=70.0) == [2, 1, 3]
 
 
 def test_a_pause_does_not_extend_a_lease_that_is_being_revoked(lessor):
+    """Once `due` has reported a lease, its keys are about to be deleted. A pause of 60 seconds must not revive it."""
     lessor.grant(1, ttl=5, now=0.0)
     lessor.attach(1, b"lock")
     assert lessor.due(now=5.0) == [1]
@@ -131,10 +151,13 @@ def test_a_pause_does_not_extend_a_lease_that_is_being_revoked(lessor):
     assert lessor.renew(1, now=65.1) == 0, "a lease that is being revoked must not be renewed"
     assert lessor.is_expired(1, now=65.1)
     assert lessor.remaining(1, now=64.0) == 0.0
+
+    # The retry comes 3 seconds after the first report at 5, plus the pause.
     assert lessor.due(now=68.0) == [1], "a revocation that got lost is tried again"
 
 
 def test_nothing_is_kept_of_removed_leases(lessor):
+    """An entry left in the expiry queue would use memory until the lease's TTL is over, which here is centuries."""
     for lease in range(1, 1001):
         lessor.grant(lease, ttl=MAX_TTL, now=0.0)
         lessor.renew(lease, now=1.0)
@@ -156,6 +179,7 @@ def test_before_promotion_nothing_is_due_and_the_full_ttl_remains(backend):
 
 
 def test_promotion_gives_every_lease_its_full_ttl_and_an_extension(lessor, backend):
+    """A new leader takes over at second 9. It has not seen any renewals, so the lease gets 10 + 1 seconds from then."""
     lessor.grant(1, ttl=10, now=0.0)
     again = restarted(backend)
     again.promote(now=9.0, extend=1.0)
@@ -192,6 +216,7 @@ def checkpointing() -> Lessor:
 
 
 def test_checkpoints_are_for_long_leases():
+    """After 300 seconds, leases 1 and 3 get a checkpoint. Lease 2 does not last longer than that interval."""
     lessor = checkpointing()
     lessor.grant(1, ttl=1000, now=0.0)
     lessor.grant(2, ttl=300, now=0.0)
@@ -204,6 +229,7 @@ def test_checkpoints_are_for_long_leases():
 
 
 def test_a_lease_that_is_renewed_needs_no_checkpoint():
+    """The renewal at 250 postpones the checkpoint from 300 to 550, when 10 of the 310 seconds are left."""
     lessor = checkpointing()
     lessor.grant(1, ttl=310, now=0.0)
     lessor.renew(1, now=250.0)
@@ -213,18 +239,21 @@ def test_a_lease_that_is_renewed_needs_no_checkpoint():
 
 
 def test_a_pending_checkpoint_is_known():
+    """While `is_checkpointed` is true, a renewal must be logged, or a new leader would cut the lease short."""
     lessor = checkpointing()
     lessor.grant(1, ttl=1000, now=0.0)
     assert not lessor.is_checkpointed(1)
     assert lessor.checkpoints(now=300.0, limit=10) == [(1, 700)]
     assert lessor.is_checkpointed(1), "a proposed checkpoint must count before it is committed"
 
+    # The checkpoint is applied, and then a renewal, which is logged as a checkpoint of 0.
     lessor.checkpoint(1, remaining_ttl=700)
     lessor.checkpoint(1, remaining_ttl=0)
     assert not lessor.is_checkpointed(1)
 
 
 def test_a_lease_with_a_reused_id_gets_one_checkpoint():
+    """The checkpoint that was planned for the first lease must not become a second one for the new lease."""
     lessor = checkpointing()
     lessor.grant(1, ttl=1000, now=0.0)
     lessor.forget(1)
@@ -233,6 +262,7 @@ def test_a_lease_with_a_reused_id_gets_one_checkpoint():
 
 
 def test_without_an_interval_there_are_no_checkpoints(lessor):
+    """The `lessor` fixture has no checkpoint interval, so even a long lease that is never renewed gets none."""
     lessor.grant(1, ttl=1000, now=0.0)
     assert lessor.checkpoints(now=900.0, limit=10) == []
 
@@ -246,6 +276,7 @@ def test_checkpoints_come_in_bounded_batches():
 
 
 def test_a_demoted_member_revokes_nothing(lessor):
+    """The member loses the leadership while it revokes a lease. When it leads again, the lease has its full TTL."""
     lessor.grant(1, ttl=5, now=0.0)
     lessor.due(now=5.0)
     lessor.demote()
@@ -267,6 +298,11 @@ def all_due(lessor: Lessor, now: float) -> list[int]:
 
 
 def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backend):
+    """A new leader inherits 4000 leases that would all expire at second 10.
+
+    It queues only some of them per call, and delays them so that `REVOKES_PER_SECOND` (1000) expire in each of the
+    seconds 10 to 13.
+    """
     lessor = Lessor(backend)
     for lease in range(1, 4001):
         lessor.grant(lease, ttl=10, now=0.0)
@@ -285,6 +321,10 @@ def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backen
 
 
 def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
+    """A new leader delays the expiries of these 4000 leases by up to 3 seconds, to spread their revocations.
+
+    After a renewal at second 1, each must expire exactly its TTL later, at 11.
+    """
     lessor = Lessor(backend)
     for lease in range(1, 4001):
         lessor.grant(lease, ttl=10, now=0.0)
@@ -299,6 +339,7 @@ def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
 
 
 def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):
+    """Lease 2 is revoked before the restart, so it does not come back, although the key "lost" still names it."""
     lessor.grant(1, ttl=5, now=0.0)
     lessor.grant(2, ttl=50, now=0.0)
     lessor.forget(2)

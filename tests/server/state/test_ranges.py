@@ -1,4 +1,12 @@
-"""Ranges with sorting, limits and filters, run in one step and in several."""
+"""Ranges with sorting, limits and filters, run in one step and in several.
+
+The fixtures `machine` and `big` wrap the state machine (`sm`) of one member, in memory. `big` has the keys 0000 to
+3499, and is at revision 3501. A zero byte as range end means no upper bound.
+
+`sm.range` reads in one go. `sm.range_steps` is a generator that reads a slice of the keys for each `next`, so that a
+test can write in between, and `finish` runs it to its end. `compact` only schedules a compaction; `compaction_steps`
+deletes the old records.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +60,8 @@ def naive(kvs: list[KeyValue], request: pb.RangeRequest) -> tuple[list[KeyValue]
 
 @pytest.mark.parametrize("seed", range(25))
 def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
+    """After 80 random writes, 60 random requests must get the same results as from `naive`, which works on a list."""
+    # With tiny slices, even this small store is read in several steps.
     monkeypatch.setattr(ranges, "SLICE", 4)
     rng = random.Random(seed)
     machine = Machine()
@@ -87,6 +97,8 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
         response = machine.range(**{field.name: value for field, value in request.ListFields()})
 
         expected, more, count = naive(kvs, request)
+
+        # Keys that tie may come in any order, so the field that was sorted by is compared.
         field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
         assert [getattr(kv, field) for kv in response.kvs] == [getattr(kv, field) for kv in expected]
         assert response.more == more
@@ -110,6 +122,7 @@ def big():
 
 @pytest.mark.parametrize("order", [Range.NONE, Range.DESCEND])
 def test_writes_between_the_slices_are_not_visible(big, order):
+    """Between the steps of a read, keys are changed, deleted and added. It must return the store as it was at first."""
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", sort_order=order)
     before = pb.RangeResponse.FromString(big.sm.range(request))
 
@@ -144,14 +157,21 @@ def test_a_compaction_between_the_slices_removes_nothing(big):
 
 
 def test_a_paged_read_is_linear_while_others_write(big):
+    """Reading page by page must cost work in proportion to the keys, even while other keys are being deleted.
+
+    Each page reports how many keys remain. Counting them again for every page would take quadratic time.
+    """
     # Four readers, with different ends and revisions, read pages of 100 keys.
     requests = [Range(key=b"0", range_end=end, limit=100, revision=at) for end in (b"3", b"9") for at in (2501, 3501)]
+
+    # The number of keys that each of these requests covers at its revision.
     totals = (2500, 3000, 2500, 3500)
 
     work = 0
     for done in range(0, 2500, 100):
         big.delete(b"%04d" % (done + 150))
         for request, total in zip(requests, totals, strict=True):
+            # Each step of a read yields its units of work and a part of the encoded response.
             units, parts = zip(*ranges.read(big.sm.store, request, big.sm.revision), strict=True)
             page = pb.RangeResponse.FromString(b"".join(parts))
             assert [int(kv.key) for kv in page.kvs] == list(range(done, done + 100))
@@ -168,6 +188,10 @@ def txn_of_reads(*reads: pb.RangeRequest) -> pb.TxnRequest:
 
 
 def test_a_transaction_of_large_reads_sees_one_revision(big):
+    """A read-only transaction runs in steps, and between them keys are changed, deleted and compacted.
+
+    Its result must equal that of an undisturbed run. The compactions must be able to finish afterwards.
+    """
     start = b"\0"
     end = b"\0"
     now = big.put(b"0005", b"again").header.revision
@@ -196,6 +220,10 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
 
 
 def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
+    """Two streamed reads have sent their first part when nearly all keys are deleted.
+
+    `fast` finishes before the compaction, and still gets all keys. `slow` continues only after it.
+    """
     request = Range(key=b"0", range_end=b"9")
     before = pb.RangeResponse.FromString(big.sm.range(request))
     fast, slow = (
@@ -215,6 +243,7 @@ def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
 
 
 def test_a_cancelled_read_does_not_block_compaction(big):
+    """A compaction waits for reads that began before it. Closing the read's generator must end that wait."""
     work = big.sm.range_steps(pb.RangeRequest(key=b"\0", range_end=b"\0"))
     next(work)
 
@@ -228,6 +257,10 @@ def test_a_cancelled_read_does_not_block_compaction(big):
 
 
 def test_a_sorted_read_of_the_current_revision_skips_deleted_keys(machine, monkeypatch):
+    """A lock that was taken 50 times leaves 50 deleted keys, and finding its oldest live key must not visit them.
+
+    The index method that lists deleted keys is replaced by one that fails the test.
+    """
     for number in range(50):
         machine.put(b"lock/%d" % number, b"")
         machine.delete(b"lock/%d" % number)

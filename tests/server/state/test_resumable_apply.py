@@ -1,4 +1,9 @@
-"""Large commands and reads take many small steps. Between them, clients see all of a command or none of it."""
+"""Large commands and reads take many small steps. Between them, clients see all of a command or none of it.
+
+`filled` returns a wrapper around an in-memory state machine (`sm`), and its backend. The store is at revision 2, with
+`KEYS` keys that all have lease 1; `ALL` is their range. Long work is a generator. `backend.pauses(steps)` runs it,
+asserts that it never accesses more than `2 * STEP` records without a pause, and yields at each pause.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +82,11 @@ def filled(keys: int = KEYS, value: bytes = b"v") -> tuple[Machine, CountingBack
     ids=lambda body: next(iter(body)),
 )
 def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any]) -> None:
+    """All keys are deleted in revision 3: by revoking their lease, by a range delete, or by a transaction.
+
+    Readers must never see a part of the deletion. A watcher that was already there and one that starts later must both
+    get every event.
+    """
     machine, backend = filled()
     hub = machine.sm.watch_hub
     current = hub.open(lambda: None)
@@ -108,11 +118,14 @@ def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any
         assert [event.kv.key for response in received for event in response.events] == [
             b"k%04d" % n for n in range(KEYS)
         ]
+
+        # No progress notification announced revision 3, whose events were still to come.
         assert all(response.events or response.header.revision == 2 for response in received if not response.created)
 
 
 @pytest.mark.parametrize(("keys", "value"), [(KEYS, b"v"), (40, b"v" * 500_000)], ids=["many", "large"])
 def test_reads_take_small_steps(keys: int, value: bytes) -> None:
+    """A plain read, a sorted read and a transaction must each pause several times, for many keys or large values."""
     machine, backend = filled(keys, value)
     for steps in (
         machine.sm.range_steps(pb.RangeRequest(**ALL)),
@@ -123,27 +136,36 @@ def test_reads_take_small_steps(keys: int, value: bytes) -> None:
 
 
 def test_a_v2_directory_is_read_and_deleted_in_small_steps() -> None:
+    """A directory with 3000 keys is read, and then deleted. `pauses` asserts that the steps of both are small."""
     machine, backend = filled(1)
     for number in range(KEYS):
         machine.sm.apply(Envelope(v2=V2Command(action="set", key=f"/d/{number % 2}/{number}")))
     assert list(backend.pauses(machine.sm.v2.get_steps("/d", recursive=True)))
 
     deleting = machine.sm.begin(Envelope(v2=V2Command(action="delete", key="/d", recursive=True)))
+
+    # A read that begins during the deletion must wait, or it would see half of the directory.
     assert {next(machine.sm.v2.get_steps("/d")) for _ in backend.pauses(deleting)} == {WAIT}
+
+    # Only the empty root is left in the stored data.
     assert finish(machine.restarted().sm.v2.get_steps("", recursive=True))[1] == {"": []}
 
 
 def test_responses_keep_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a limit of 10,000 bytes, a response with all 3000 keys is refused, for a read and for a delete."""
     machine, _ = filled()
     monkeypatch.setattr(txn, "MAX_RESPONSE_BYTES", 10_000)
     with refusal(txn.RESPONSE_TOO_LARGE):
         finish(machine.sm.read_txn_steps(pb.TxnRequest(success=[op_range(**ALL)])))
     with refusal(txn.RESPONSE_TOO_LARGE):
         machine.delete(**ALL, prev_kv=True)
+
+    # The delete has taken effect all the same. Only its response was dropped.
     assert machine.keys() == []
 
 
 def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> None:
+    """The two listings are the 3000 keys of lease 1, and all 3000 leases."""
     machine, backend = filled()
     for lease in range(2, KEYS + 1):
         machine.sm.lessor.grant(lease, 60, 0.0)  # `machine.grant` would check all invariants each time

@@ -1,4 +1,11 @@
-"""Transactions: comparisons, checks, execution and responses."""
+"""Transactions: comparisons, checks, execution and responses.
+
+`machine` wraps the state machine (`sm`) of one member, in memory. It starts at revision 1. `machine.txn` validates and
+applies a list of operations, and `with refusal(status)` expects `Refused` with that status.
+
+A transaction must not both put and delete a key. As in etcd, that check misses a delete whose range has no upper bound
+(its end is a zero byte), and several tests use such a delete from "k" on to reach the key "zz".
+"""
 
 from __future__ import annotations
 
@@ -31,6 +38,9 @@ def machine():
     ],
 )
 def test_a_refused_operation_leaves_nothing_written(machine, operation, status):
+    """A valid put and a valid delete precede the operation that is refused. The store cannot roll back, so the whole
+    transaction must be checked before the first write.
+    """
     machine.put(b"k", b"v")
     before = machine.backend.copy()
     with refusal(status):
@@ -42,16 +52,20 @@ def test_a_refused_operation_leaves_nothing_written(machine, operation, status):
 
 
 def test_the_first_of_two_errors_is_returned(machine):
+    """Revision 50 is in the future, and lease 9 does not exist. Whichever operation comes first decides the error."""
     machine.put(b"k")
     with refusal(FUTURE_REVISION):
         machine.txn([op_range(b"k", revision=50), op_put(b"x", lease=9)])
     with refusal(LEASE_NOT_FOUND):
         machine.txn([op_put(b"x", lease=9), op_range(b"k", revision=50)])
+
+    # Within one put, the missing key whose value it should keep is reported before the missing lease.
     with refusal(KEY_NOT_FOUND):
         machine.txn([op_put(b"x", lease=9, ignore_value=True)])
 
 
 def test_put_and_open_ended_delete_yield_both_in_one_revision(machine):
+    """The transaction puts "zz" and then deletes everything from "k" on. A watcher gets both events, in that order."""
     stream = machine.sm.watch_hub.open(lambda: None)
     stream.create(pb.WatchCreateRequest(key=b"\0", range_end=b"\0"))
 
@@ -67,6 +81,7 @@ def test_put_and_open_ended_delete_yield_both_in_one_revision(machine):
 
 
 def test_a_put_after_a_delete_of_the_key_is_a_creation(machine):
+    """The delete from "k" on removes "zz", so the put in the same transaction starts it again at version 1."""
     machine.put(b"zz", b"old")
     machine.txn([op_delete(b"k", b"\0"), op_put(b"zz", b"new")])
     kv = machine.range(b"zz").kvs[0]
@@ -78,12 +93,19 @@ def test_a_put_after_a_delete_of_the_key_is_a_creation(machine):
 
 
 def test_keeping_the_value_of_a_key_deleted_in_the_same_transaction_is_no_crash(machine):
+    """The key exists when the transaction is checked, but is deleted before the put, which stores an empty value."""
     machine.put(b"zz", b"old")
     machine.txn([op_delete(b"k", b"\0"), op_put(b"zz", ignore_value=True, ignore_lease=True)])
     assert machine.range(b"zz").kvs[0].value == b""
 
 
 def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> None:
+    """Deleting a single key has a faster code path of its own.
+
+    The same 200 transactions run once with single keys and once with ranges. Responses, events, the keys of the lease,
+    old revisions and the stored bytes must all be equal.
+    """
+
     def observe(*, as_range: bool) -> list[object]:
         """Apply the same random transactions, and return everything that can be observed."""
         rng = random.Random(0)
@@ -112,6 +134,7 @@ def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> No
 
 
 def test_previous_values_include_earlier_operations(machine):
+    """The delete from "k" on covers "zz", and reports the value that the put before it has just written."""
     machine.put(b"zz", b"old")
     response = machine.txn([op_put(b"zz", b"new", prev_kv=True), op_delete(b"k", b"\0", prev_kv=True)])
     assert response.responses[0].response_put.prev_kv.value == b"old"
@@ -119,6 +142,10 @@ def test_previous_values_include_earlier_operations(machine):
 
 
 def test_a_transaction_with_a_too_large_response_is_applied(machine, monkeypatch):
+    """Three reads of a 1000-byte value fit in the limit of 4000 bytes, and four do not.
+
+    The caller then gets an error, but the puts before and after the reads still take effect.
+    """
     monkeypatch.setattr(txn, "MAX_RESPONSE_BYTES", 4000)
     machine.put(b"k", b"v" * 1000)
     assert len(machine.txn([op_put(b"a"), *[op_range(b"k")] * 3]).responses) == 4
@@ -130,4 +157,5 @@ def test_a_transaction_with_a_too_large_response_is_applied(machine, monkeypatch
 
 
 def test_clients_treat_a_too_large_response_as_unknown_outcome():
+    """The server has applied the write and only dropped its response, so the client must not report a refusal."""
     assert isinstance(error(txn.RESPONSE_TOO_LARGE, write=True), OutcomeUnknown)
