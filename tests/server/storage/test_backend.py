@@ -1,3 +1,14 @@
+"""The LMDB backend. "Rule 1" and so on are the guarantees in `coord.server.storage.backend`.
+
+Writes first go to an overlay in memory. `seal(index, term)` declares that the writes so far complete a log entry, and
+only sealed writes are flushed to disk. A flush has three steps, which `flush` runs together: `begin_flush` returns a
+job, `job.run` commits it (on a worker thread, in the server), and `finish_flush` drops it from the overlay. `applied`
+is the last sealed (index, term), and `durable_applied` the last flushed one.
+
+`_fill(backend, numbers, index)` puts a record for each number and seals them. A scan reads `CHUNK` (2048) records at a
+time. `LossyFiles.crash` simulates a power failure: it returns the files without anything that was not synced.
+"""
+
 from __future__ import annotations
 
 import errno
@@ -43,6 +54,11 @@ def _fill(backend: StorageBackend, numbers: range, index: int) -> None:
 
 
 def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBackend) -> None:
+    """A key must be readable at every step of a flush.
+
+    Reads use an LMDB transaction from before the commit, so the overlay must keep the key until `finish_flush` has
+    renewed that transaction.
+    """
     backend.put(KEY, b"k", b"v")
     backend.seal(index=1, term=1)
 
@@ -61,6 +77,7 @@ def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBa
 
 
 def test_rule_1_a_failed_flush_cannot_be_finished(backend: LmdbBackend) -> None:
+    """Finishing a job that has not committed would drop writes from the overlay that are not on disk."""
     backend.put(KEY, b"k", b"v")
     backend.seal(index=1, term=1)
     job = backend.begin_flush()
@@ -74,6 +91,7 @@ def test_rule_1_a_failed_flush_cannot_be_finished(backend: LmdbBackend) -> None:
 
 @pytest.mark.linux
 def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
+    """Entry 1 is sealed and entry 2 is not. After a flush and a crash, the disk must have exactly the first."""
     files = LossyFiles()
     backend = LmdbBackend.open(files, tmp_path)
     backend.put(KEY, b"whole", b"1")
@@ -98,6 +116,7 @@ def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
 
 
 def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Path) -> None:
+    """`lagging` makes the server delay writes. Twenty values of 600 bytes exceed the limit of 10,000."""
     backend = LmdbBackend.open(RealFiles(), tmp_path, overlay_limit=10_000)
 
     reported = [backend.lagging]
@@ -112,13 +131,17 @@ def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Pat
     backend.finish_flush(job)
     reported.append(backend.lagging)
 
+    # When empty, when filled, during the flush, and after it.
     assert reported == [False, True, True, False]
     backend.close()
 
 
 @pytest.mark.linux
 def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> None:
-    """A compaction deletes records between two log entries, and the next entry may come much later."""
+    """A compaction deletes records between two log entries, and the next entry may come much later.
+
+    So the deletion is sealed with the same index as before. The flush must not conclude that there is nothing new.
+    """
     files = LossyFiles()
     backend = LmdbBackend.open(files, tmp_path)
     _fill(backend, range(2), 1)
@@ -135,6 +158,7 @@ def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(("start", "end"), [(0, None), (3, 7), (3, 3), (7, 3), (0, 1), (99, None), (4000, 4500)])
 def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: int | None) -> None:
+    """A scan from `start` to before `end` merges the disk with the overlay. Some ranges are empty or reversed."""
     numbers = range(3 * CHUNK)
     _fill(backend, numbers, 1)
     backend.flush()
@@ -157,7 +181,11 @@ def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: i
 @pytest.mark.parametrize("begin", range(5))
 @pytest.mark.parametrize("go_on", range(5))
 def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBackend, begin: int, go_on: int) -> None:
-    """The scan begins after step `begin` of a flush, and continues after step `go_on`."""
+    """The even keys are on disk, and the odd keys and one deletion are in the overlay.
+
+    A scan reads 100 records after step `begin` of a flush, and the others after step `go_on`. It must return every key
+    once and in order, although the flush moves keys from the overlay to the disk.
+    """
     _fill(backend, range(0, 3 * CHUNK, 2), 1)
     backend.flush()
     for number in range(1, 3 * CHUNK, 2):
@@ -189,6 +217,7 @@ def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBacke
 @pytest.mark.parametrize("missing", [_key(2), _key(50)])
 @pytest.mark.parametrize("flushed", ["nothing", "the record", "the deletion"])
 def test_get_many_of_a_missing_key_breaks_an_invariant(backend: LmdbBackend, missing: bytes, flushed: str) -> None:
+    """Key 2 was deleted, and key 50 never existed. `flushed` says how much of this has reached the disk."""
     _fill(backend, range(10), 1)
     if flushed == "the record":
         backend.flush()
@@ -209,6 +238,7 @@ def test_the_sealed_position_never_goes_back(backend: LmdbBackend) -> None:
 
 
 def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBackend) -> None:
+    """A reader keeps seeing what was on disk when it was opened: entry 1, with the keys 0 to 9."""
     _fill(backend, range(10), 1)
     backend.flush()
 
@@ -237,6 +267,7 @@ def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBac
 
 
 def test_an_open_reader_keeps_the_backend_open(tmp_path: Path) -> None:
+    """Closing the database under a reader is refused. It works once the reader is closed, which may be done twice."""
     backend = LmdbBackend.open(RealFiles(), tmp_path)
     reader = backend.database_reader()
     with pytest.raises(InvariantBroken, match="snapshot readers are open"):
@@ -248,6 +279,7 @@ def test_an_open_reader_keeps_the_backend_open(tmp_path: Path) -> None:
 
 
 def test_sizes_grow_with_what_is_written_and_free_pages_stay_allocated(backend: LmdbBackend) -> None:
+    """200 values of 1000 bytes are written and deleted. `size` includes the freed pages, and `size_in_use` does not."""
     empty = backend.size
     for number in range(200):
         backend.put(KEY, _key(number), b"x" * 1000)
@@ -272,6 +304,7 @@ def test_sizes_grow_with_what_is_written_and_free_pages_stay_allocated(backend: 
 
 
 def test_the_map_grows_before_a_flush_that_would_not_fit(tmp_path: Path) -> None:
+    """LMDB cannot hold more than its memory map. Here that starts at 1 MiB, and one flush writes 4 MB."""
     backend = LmdbBackend.open(RealFiles(), tmp_path, map_size=1 << 20)
     for number in range(1000):
         backend.put(KEY, _key(number), b"x" * 4000)
@@ -284,6 +317,10 @@ def test_the_map_grows_before_a_flush_that_would_not_fit(tmp_path: Path) -> None
 
 
 def test_the_map_has_room_for_a_flush_that_changes_every_page(tmp_path: Path) -> None:
+    """LMDB writes a changed page to a new place, so a few scattered deletions can need as much room as all the data.
+
+    The map of 49 MiB holds the 20,000 records, but not twice. The last flush would fail unless it has grown.
+    """
     backend = LmdbBackend.open(RealFiles(), tmp_path, map_size=49 << 20)
 
     for index in range(20):
@@ -302,6 +339,7 @@ def test_the_map_has_room_for_a_flush_that_changes_every_page(tmp_path: Path) ->
 
 
 def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path: Path) -> None:
+    """A flush of 4 MB fails in a map of 1 MiB. Its data stays readable, and it is retried before any later flush."""
     backend = LmdbBackend.open(RealFiles(), tmp_path, map_size=1 << 20)
     reader = backend.database_reader()  # while it is open, the map cannot grow
     for number in range(1000):
@@ -333,10 +371,16 @@ def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path
 
 @pytest.mark.linux
 def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) -> None:
+    """A flush fails, once with "no space" and once with an I/O error.
+
+    Only in the first case is the job offered again, so only then does the write survive a crash.
+    """
     for number, failure in ((errno.ENOSPC, BackendFull), (errno.EIO, BackendFailed)):
         directory = tmp_path / str(number)
         directory.mkdir()
         files = LossyFiles()
+
+        # The fault hits the second commit, which is the flush. The first happens when the database is opened.
         backend = LmdbBackend.open(FaultyFiles(files, Fault(DATABASE, 2, number)), directory)
         backend.put(KEY, b"k", b"v")
         backend.seal(index=1, term=1)
@@ -363,6 +407,7 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
 
 @pytest.mark.parametrize("bucket", Bucket)
 def test_the_format_rises_with_the_first_record_that_older_servers_would_ignore(tmp_path: Path, bucket: Bucket) -> None:
+    """A database stays at format 1, which allows a downgrade, while it uses only the five original buckets."""
     with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
         backend.put(bucket, b"key", b"value")
         backend.seal(index=1, term=1)
@@ -378,6 +423,8 @@ def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, w
     backend.flush()
 
     backend.put(META, FORMAT_KEY, version.to_bytes(2, "big"))
+
+    # Write the number directly to LMDB, because a flush would replace it with the true format.
     with backend._environment.begin(write=True) as transaction:
         transaction.put(FORMAT_KEY, version.to_bytes(2, "big"), db=backend._databases[META])
     backend.close()
@@ -396,6 +443,7 @@ def test_a_file_that_is_not_an_lmdb_database_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("skip", "lost"), [("backend-sync", True), (None, False)])
 @pytest.mark.linux
 def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bool) -> None:
+    """This checks the simulated disk: if it ignores the sync, a crash must lose the flush, and otherwise keep it."""
     files = LossyFiles(skip=[skip] if skip else [])
     backend = LmdbBackend.open(files, tmp_path)
     backend.put(KEY, b"k", b"v")
@@ -408,6 +456,7 @@ def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bo
 
 
 def test_a_scan_reads_large_values_in_chunks_of_limited_size(backend: LmdbBackend) -> None:
+    """Each value is half of `CHUNK_BYTES`, so a chunk ends after two records."""
     for number in range(5):
         backend.put(KEY, _key(number), bytes(CHUNK_BYTES // 2))
     backend.seal(index=1, term=1)
@@ -419,6 +468,7 @@ def test_a_scan_reads_large_values_in_chunks_of_limited_size(backend: LmdbBacken
 
 
 def test_a_scan_continues_after_a_key_of_the_maximum_length(backend: LmdbBackend) -> None:
+    """Each value fills a chunk. The next chunk starts at the last key plus a zero byte, over LMDB's limit of 511."""
     keys = [bytes([number]) * 511 for number in range(3)]
     for key in keys:
         backend.put(KEY, key, bytes(CHUNK_BYTES))
@@ -428,6 +478,7 @@ def test_a_scan_continues_after_a_key_of_the_maximum_length(backend: LmdbBackend
 
 
 def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_path: Path) -> None:
+    """Defragmentation writes a copy and then switches to it. The open reader prevents the switch."""
     _fill(backend, range(3), 1)
     backend.flush()
 
@@ -442,6 +493,10 @@ def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_pa
 
 
 def test_defragmentation_frees_scattered_records_and_keeps_all_buckets(backend: LmdbBackend) -> None:
+    """Two of every three records are deleted, which leaves all pages partly filled.
+
+    The packed copy must be less than half the size, with the same contents in every bucket.
+    """
     for bucket in Bucket:
         backend.put(bucket, b"k" * 511, bucket.value.encode())
     keys = [_key(number) for number in range(4 * CHUNK)]
@@ -466,6 +521,11 @@ def test_defragmentation_frees_scattered_records_and_keeps_all_buckets(backend: 
 
 @pytest.mark.linux
 def test_the_event_loop_does_not_free_the_replaced_file(backend: LmdbBackend, tmp_path: Path) -> None:
+    """Freeing a large file takes seconds, and happens when its last descriptor is closed.
+
+    So `adopt_copy`, which runs on the event loop, keeps the old file open, and `finish_copy` closes it on a worker.
+    """
+
     def is_open() -> bool:
         return f"{tmp_path}/data.mdb (deleted)" in map(os.path.realpath, Path("/proc/self/fd").iterdir())
 
@@ -478,6 +538,7 @@ def test_the_event_loop_does_not_free_the_replaced_file(backend: LmdbBackend, tm
 
 
 def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) -> None:
+    """Defragmentation is interrupted twice: its copy cannot be synced, and then the server stops before using it."""
     with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
         _fill(backend, range(3), 1)
         backend.flush()
@@ -496,6 +557,7 @@ def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) 
 
 
 def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path: Path) -> None:
+    """`reopen` switches to the database in `source`, with one key at index 7. The five unflushed keys are dropped."""
     (source := tmp_path / "source").mkdir()
     with closing(LmdbBackend.open(RealFiles(), source)) as other:
         _fill(other, range(1), 7)

@@ -14,6 +14,10 @@ from coord.server.snapshot.restore import restore
 
 
 def test_all_files_are_private(tmp_path: Path) -> None:
+    """With a umask of 0, a server writes, defragments and saves a snapshot, which is then restored.
+
+    No file or directory that this leaves may give any permission to the group or to others (0o077).
+    """
     (tmp_path / "saved.part").touch(0o644)  # left by an interrupted save
     umask = os.umask(0)
     try:
@@ -33,6 +37,7 @@ def test_all_files_are_private(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o700, 0o750, 0o701])
 def test_an_open_data_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int) -> None:
+    """The server logs the advice "chmod 700" if the group or others have any access to its directory."""
     tmp_path.chmod(mode)
     with EmbeddedServer(tmp_path):
         assert ("chmod 700" in caplog.text) == (mode != 0o700)

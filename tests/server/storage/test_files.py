@@ -1,3 +1,10 @@
+"""The file operations of the storage layer, and the simulated disks on which the crash tests rely.
+
+`LossyFiles` keeps changes in memory until they are synced, and its `crash` returns what a power failure would leave.
+`FaultyFiles` fails one chosen call. The `files` fixture is each of these and the real files in turn, with a fault that
+is never reached.
+"""
+
 from __future__ import annotations
 
 import errno
@@ -24,6 +31,7 @@ def files(request: pytest.FixtureRequest) -> Files:
 
 
 def test_a_released_directory_can_be_locked_while_a_forked_child_lives(tmp_path: Path) -> None:
+    """A forked child shares the lock's descriptor. Just closing it would leave the lock held until the child exits."""
     lock = RealFiles().lock(tmp_path / "data.lock")
     assert isinstance(lock, RealLock)
     of_the_child = os.dup(lock._descriptor)  # the state that fork leaves in a child
@@ -35,6 +43,7 @@ def test_a_released_directory_can_be_locked_while_a_forked_child_lives(tmp_path:
 
 
 def test_all_files_behave_alike_without_a_crash(files: Files, tmp_path: Path) -> None:
+    """The simulated disks must give the same results as the real one for each operation that the log uses."""
     files.mkdir(tmp_path / "d")
     files.mkdir(tmp_path / "d")
     path = tmp_path / "d" / "f"
@@ -46,6 +55,8 @@ def test_all_files_behave_alike_without_a_crash(files: Files, tmp_path: Path) ->
 
     file.sync()
     file.write([b"three"])
+
+    # The remainder of the 100 preallocated bytes reads as zeros.
     assert files.read(path) == b"onetwothree" + bytes(89)
     with pytest.raises(FileExistsError):
         files.create(path)
@@ -69,6 +80,7 @@ def test_all_files_behave_alike_without_a_crash(files: Files, tmp_path: Path) ->
 
 
 def test_a_write_of_many_buffers_is_complete(tmp_path: Path) -> None:
+    """One system call takes at most `IOV_MAX` buffers. Over three times as many are written, at offset 10."""
     buffers = [bytes([number % 251]) * (number % 7) for number in range(3 * system.IOV_MAX + 5)]
     with (tmp_path / "f").open("w+b") as file:
         end = write_at(file.fileno(), buffers, 10)
@@ -77,6 +89,7 @@ def test_a_write_of_many_buffers_is_complete(tmp_path: Path) -> None:
 
 
 def test_a_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The patched system call writes at most five bytes, and so stops in the middle of the second buffer."""
     real = system.write_at
     monkeypatch.setattr(system, "write_at", lambda fd, buffers, at: real(fd, [b"".join(buffers)[:5]], at))
     with (tmp_path / "f").open("w+b") as file:
@@ -108,12 +121,19 @@ def test_a_crash_loses_bytes_names_renames_and_unlinks_that_were_not_synced(tmp_
     assert after.names(tmp_path) == ["kept", "renamed", "unlinked"]
     assert after.read(tmp_path / "kept") == b"synced"
     assert not [name for name in os.listdir(tmp_path) if name.startswith(PREFIX)]
+
+    # A file that was opened before the crash cannot be used after it.
     with pytest.raises(InvariantBroken):
         kept.write([b"more"])
 
 
 @pytest.mark.linux
 def test_with_a_seed_unsynced_writes_reach_the_disk_partly(tmp_path: Path) -> None:
+    """A write of 2000 bytes is not synced before a crash.
+
+    Over 40 seeds, the simulated disk must produce each kind of damage that the log has to survive. A sector has 512
+    bytes, and what was not written reads as zeros.
+    """
     seen = set()
     for seed in range(40):
         files = LossyFiles(torn_seed=seed)
@@ -144,6 +164,7 @@ def test_a_data_directory_can_be_entered_only_by_its_owner(tmp_path: Path) -> No
 
 @pytest.mark.linux
 def test_a_new_data_directory_survives_a_crash(tmp_path: Path) -> None:
+    """A new directory is lost in a power failure unless its parent is synced, so `DataDir` must sync every level."""
     files = LossyFiles()
     DataDir(files, tmp_path / "data").close()
     after = files.crash()

@@ -52,6 +52,10 @@ def make(directory: Path) -> None:
 
 @pytest.mark.parametrize("fixture", sorted(FIXTURES.glob("format-*.tar.gz")), ids=lambda path: path.name)
 def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
+    """Each archive has a log and a database that `make` wrote in that format, and must yield what `make` put in.
+
+    That is eight entries with a snapshot mark at the fourth, and one record in each bucket, applied up to index 6.
+    """
     unpack(fixture, tmp_path)
     wal, recovered = open_log(RealFiles(), tmp_path / "wal", 512)
     assert recovered.entries == ENTRIES[MARK.index :]

@@ -1,3 +1,5 @@
+"""The in-memory backend, which is used by tests, the simulator and `memory://`."""
+
 from __future__ import annotations
 
 import random
@@ -11,6 +13,7 @@ from coord.server.storage.memory_backend import MemoryBackend
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_memory_backend_is_a_sorted_map(seed):
+    """Through 400 random puts, deletes and scans, the backend must agree with a dict."""
     rng = random.Random(seed)
     backend = MemoryBackend()
     expected = {}
@@ -30,6 +33,8 @@ def test_the_memory_backend_is_a_sorted_map(seed):
                 in_range = [(key, expected[key]) for key in sorted(expected) if key >= start and (not end or key < end)]
                 assert list(backend.scan(Bucket.KEY, start, end)) == in_range
         assert backend.get(Bucket.KEY, key) == expected.get(key)
+
+        # The size includes an overhead of 32 bytes for each record.
         assert backend.size == sum(len(key) + len(value) + 32 for key, value in expected.items())
     assert backend.get_many(Bucket.KEY, list(expected)) == list(expected.values())
 
@@ -40,6 +45,7 @@ def test_a_missing_key_among_many_breaks_an_invariant():
 
 
 def test_the_sealed_position_never_goes_back():
+    """`seal` records the last applied log entry. Repeating an index is allowed, but going back is not."""
     backend = MemoryBackend()
     backend.seal(index=5, term=1)
     backend.seal(index=5, term=1)

@@ -14,6 +14,7 @@ import coord
 
 @pytest.mark.linux
 def test_a_put_is_synced_to_the_log_before_it_is_acknowledged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each `fdatasync` records whether its file has the value. When `put` returns, one of them must have had it."""
     synced: list[bool] = []
     sync = os.fdatasync
 
@@ -28,7 +29,10 @@ def test_a_put_is_synced_to_the_log_before_it_is_acknowledged(tmp_path: Path, mo
 
 
 def test_the_database_syncs_its_commits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log is purged up to the last commit."""
+    """The log is purged up to the database's last commit, so a commit that is not synced could be lost for good.
+
+    The test records the flags of every LMDB environment that the server opens.
+    """
     flags: list[Any] = []
     plain = lmdb.open
 

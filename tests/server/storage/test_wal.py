@@ -1,3 +1,15 @@
+"""The write-ahead log: writing, reading back, purging, and a disk that fails or is full.
+
+`new_log` creates a log, and `open_log` returns a log and what it has recovered, as at a restart. The log is a series of
+files (segments), here of 4096 bytes, which hold three entries of 1000 bytes each. `entry` takes an index, a term and
+data, and `HardState` a term, a vote and a commit index. A mark, `SnapshotMetadata(index, term)`, says that the database
+has everything up to that index, so that earlier segments may be purged.
+
+`Fault(call, n, error)` fails the nth such call, and all later ones if it is persistent. A new log preallocates three
+files, in this order: its first segment, a reserve of 2048 bytes, and the next segment. The reserve is for a full disk,
+so that the server can still log its "no space" alarm.
+"""
+
 from __future__ import annotations
 
 import errno
@@ -33,6 +45,7 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
 
 
 def test_segments_are_named_as_etcd_names_them(tmp_path: Path) -> None:
+    """A name has the segment's sequence number and the index of its first entry. The fourth entry starts the second."""
     wal = new_log(RealFiles(), tmp_path)
     for index in range(1, 9):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
@@ -44,6 +57,7 @@ def test_segments_are_named_as_etcd_names_them(tmp_path: Path) -> None:
 
 
 def test_entries_at_an_index_already_used_replace_what_follows(tmp_path: Path) -> None:
+    """A new leader overwrites entry 3 of five. The old entries 4 and 5 must not come back at a restart."""
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(None, [entry(index) for index in range(1, 6)]))
     wal.write(Wal.encode(None, [entry(3, 2, b"new")]))
@@ -58,6 +72,7 @@ def test_entries_at_an_index_already_used_replace_what_follows(tmp_path: Path) -
 
 @pytest.mark.parametrize("indexes", [[2], [1, 3]])
 def test_a_gap_is_never_written(tmp_path: Path, indexes: list[int]) -> None:
+    """The log is empty, so the first batch lacks entry 1 and the second lacks entry 2."""
     wal = new_log(RealFiles(), tmp_path)
     with pytest.raises(InvariantBroken):
         wal.write(Wal.encode(None, [entry(index) for index in indexes]))
@@ -77,6 +92,7 @@ def test_recovery_starts_after_the_newest_mark(tmp_path: Path) -> None:
 
 
 def test_a_mark_ahead_of_the_log_replaces_it(tmp_path: Path) -> None:
+    """A follower with two entries receives a snapshot at index 50, and continues with entry 51."""
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(HardState(1, 0, 0), [entry(1), entry(2)]))
     wal.write(Wal.encode(HardState(4, 0, 50), [entry(51, 4)], mark=SnapshotMetadata(50, 4, ConfState((1, 2, 3)))))
@@ -88,6 +104,7 @@ def test_a_mark_ahead_of_the_log_replaces_it(tmp_path: Path) -> None:
 
 
 def test_a_mark_of_another_term_drops_entries_that_differ_from_it(tmp_path: Path) -> None:
+    """The snapshot has term 2 at index 3, where the log has term 1. So entries 4 and 5 are not the leader's either."""
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(None, [entry(index, 1) for index in range(1, 6)]))
     wal.write(Wal.encode(None, [], mark=SnapshotMetadata(3, 2)))
@@ -98,6 +115,7 @@ def test_a_mark_of_another_term_drops_entries_that_differ_from_it(tmp_path: Path
 
 
 def test_marks_and_what_they_cover_never_go_back(tmp_path: Path) -> None:
+    """After a mark at index 4, both an earlier mark and rewriting entry 4 are refused."""
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(None, [entry(index) for index in range(1, 6)]))
     wal.save_mark(SnapshotMetadata(4, 1))
@@ -109,6 +127,7 @@ def test_marks_and_what_they_cover_never_go_back(tmp_path: Path) -> None:
 
 
 def test_purged_segments_are_gone_and_the_rest_is_complete(tmp_path: Path) -> None:
+    """`purge(index)` removes whole segments up to that index, but not beyond the mark, and returns their number."""
     wal = new_log(RealFiles(), tmp_path)
     for index in range(1, 41):
         wal.write(Wal.encode(HardState(1, 1, index - 1), [entry(index, data=b"x" * 500)]))
@@ -134,6 +153,10 @@ def test_purged_segments_are_gone_and_the_rest_is_complete(tmp_path: Path) -> No
 
 
 def test_mark_and_hard_state_survive_the_purge_of_the_segments_that_held_them(tmp_path: Path) -> None:
+    """Term 9 and the vote for member 5 are written only once, to the first segment, which is then purged.
+
+    They survive because every new segment begins by repeating the current state.
+    """
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(HardState(9, 5, 1), [entry(1, 9)]))
     wal.save_mark(SnapshotMetadata(1, 9, ConfState((5, 6))))
@@ -146,11 +169,14 @@ def test_mark_and_hard_state_survive_the_purge_of_the_segments_that_held_them(tm
     wal.close()
 
     _, recovered = open_log(RealFiles(), tmp_path)
+
+    # The commit index has moved up to the mark.
     assert recovered.hard_state == HardState(9, 5, 10)
     assert [old.index for old in recovered.entries] == list(range(11, 20))
 
 
 def test_a_mark_on_the_last_entry_of_a_purged_segment_is_kept(tmp_path: Path) -> None:
+    """The mark is written to the first segment, which is purged. Only its copy at the start of the second is left."""
     wal = new_log(RealFiles(), tmp_path)
     for index in range(1, 4):
         wal.write(Wal.encode(None, [entry(index, 9, b"x" * 1000)]))
@@ -179,6 +205,7 @@ class _Recorder(RealFiles):
 
 
 def test_purging_never_leaves_a_gap_between_segments(tmp_path: Path) -> None:
+    """The directory is synced after each removal. Otherwise a crash could keep an old segment and lose a newer one."""
     files = _Recorder()
     wal = new_log(files, tmp_path)
     for index in range(1, 21):
@@ -194,6 +221,7 @@ def test_purging_never_leaves_a_gap_between_segments(tmp_path: Path) -> None:
 
 
 def test_a_batch_larger_than_a_segment_gets_one_of_its_own(tmp_path: Path) -> None:
+    """The second entry is about five times the size of a segment, and must be read back like its neighbors."""
     wal = new_log(RealFiles(), tmp_path)
     big = [entry(1), entry(2, data=b"y" * 20000), entry(3)]
     for one in big:
@@ -205,12 +233,14 @@ def test_a_batch_larger_than_a_segment_gets_one_of_its_own(tmp_path: Path) -> No
 
 
 def test_a_large_batch_takes_its_space_before_it_is_written(tmp_path: Path) -> None:
+    """The entry is larger than the preallocated segment, and the fourth preallocation finds the disk full."""
     wal = new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 4, errno.ENOSPC, persistent=True)), tmp_path)
     with pytest.raises(WalFailed, match="No space left"):
         wal.write(Wal.encode(None, [entry(1, data=b"y" * 20000)]))
 
 
 def test_a_changed_term_or_vote_is_always_synced(tmp_path: Path) -> None:
+    """A write without entries must survive a power failure too, or the member could vote twice in one term."""
     files = LossyFiles()
     wal = new_log(files, tmp_path)
     wal.write(Wal.encode(HardState(3, 2, 0), []))
@@ -219,6 +249,7 @@ def test_a_changed_term_or_vote_is_always_synced(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("call", [FDATASYNC, WRITE])
 def test_after_a_failed_write_every_call_fails(tmp_path: Path, call: str) -> None:
+    """The fault hits only the write of entry 2. The state of the disk is then unknown, so the log must stay failed."""
     wal = new_log(FaultyFiles(RealFiles(), Fault(call, 3, errno.EIO)), tmp_path)  # the third such call fails
     wal.write(Wal.encode(None, [entry(1)]))
     with pytest.raises(WalFailed, match="Input/output error"):
@@ -240,6 +271,7 @@ def test_after_a_failed_write_every_call_fails(tmp_path: Path, call: str) -> Non
 
 
 def test_after_a_failed_segment_start_every_call_fails(tmp_path: Path) -> None:
+    """Entry 2 does not fit in the first segment, and the sync of the new one fails. A small entry then fails too."""
     wal = new_log(FaultyFiles(RealFiles(), Fault(FDATASYNC, 3, errno.EIO)), tmp_path)
     wal.write(Wal.encode(None, [entry(1, data=b"x" * 3000)]))
     with pytest.raises(WalFailed):
@@ -270,6 +302,10 @@ def test_low_space_is_reported_before_a_write_fails_and_the_alarm_still_fits(tmp
 
 
 def test_the_alarm_fits_into_the_reserve_when_the_segment_is_full(tmp_path: Path) -> None:
+    """The disk is too full for a second segment, and three entries fill the first.
+
+    The fourth, which stands for the alarm, is written to the reserve. A further large entry does not fit there.
+    """
     wal = new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 3, errno.ENOSPC, persistent=True)), tmp_path)
     assert wal.low_space, "the next segment could not be preallocated"
 
@@ -285,6 +321,7 @@ def test_the_alarm_fits_into_the_reserve_when_the_segment_is_full(tmp_path: Path
 
 
 def test_starting_a_segment_reports_low_space(tmp_path: Path) -> None:
+    """Six entries fill the two preallocated segments. The seventh needs a third, for which the disk has no space."""
     wal = new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 4, errno.ENOSPC, persistent=True)), tmp_path)
 
     reported = []
@@ -297,6 +334,7 @@ def test_starting_a_segment_reports_low_space(tmp_path: Path) -> None:
 
 
 def test_low_space_ends_when_there_is_space_again(tmp_path: Path) -> None:
+    """The disk is full from the second preallocation on. Trying again helps only after `disable` ends the fault."""
     fault = Fault(PREALLOCATE, 2, errno.ENOSPC, persistent=True)
     wal = new_log(FaultyFiles(RealFiles(), fault), tmp_path)
     reported = [(wal.low_space, wal.needs_preallocation)]
@@ -310,16 +348,22 @@ def test_low_space_ends_when_there_is_space_again(tmp_path: Path) -> None:
 
 
 def test_another_failure_while_preallocating_is_fatal(tmp_path: Path) -> None:
+    """A full disk only sets `low_space`, but an I/O error while preallocating the reserve fails the log."""
     with pytest.raises(WalFailed):
         new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 2, errno.EIO)), tmp_path)
 
 
 def test_preallocated_files_of_an_earlier_process_are_no_segments(tmp_path: Path) -> None:
+    """A crash can leave the preallocated next segment half written. The restarted log must not read or reuse those
+    bytes.
+    """
     new_log(RealFiles(), tmp_path).close()
     assert (tmp_path / "next.tmp").exists()
     (tmp_path / "next.tmp").write_bytes(b"half a beginning")
 
     wal, _ = open_log(RealFiles(), tmp_path)
+
+    # Write enough to need further segments.
     for index in range(1, 9):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
     wal.close()

@@ -1,4 +1,12 @@
-"""Damaged logs: crash damage is repaired, any other corruption is rejected, and no acknowledged write is lost."""
+"""Damaged logs: crash damage is repaired, any other corruption is rejected, and no acknowledged write is lost.
+
+The log is a series of files (segments), here of 4096 bytes unless a test says otherwise, whose unused part is zeros.
+Each write is one frame: a header and a body, with a checksum that continues that of the previous frame. A crash can
+leave only the last write incomplete ("torn"), with some of its 512-byte sectors still zero.
+
+`_write_entries(wal, count, size, seed)` makes `count` writes of one entry each. `open_log` returns a log and what it
+has recovered, as at a restart. `LossyFiles.crash` simulates a power failure, which loses what was not synced.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +42,11 @@ def _write_entries(wal: Wal, count: int, size: int, seed: int) -> list[Entry]:
 
 @pytest.mark.parametrize("earlier", [1, 440, 470, 1001])
 def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int) -> None:
-    """`earlier` shifts the frame, so that sector boundaries fall into its header and its body."""
+    """Entry 1 is synced, and the power fails during one write of entries 2 and 3. Both or neither must be recovered.
+
+    `earlier` is the size of entry 1. It shifts the second write, so that sector boundaries fall into its header and its
+    body.
+    """
     directory = tmp_path / "log"
     kept: set[int] = set()
     size = 0
@@ -87,6 +99,10 @@ def _remove(directory: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: int) -> None:
+    """A disk may write the sectors of one write in any order.
+
+    If any is missing, the log must drop that write and keep the earlier ones, rather than report corruption.
+    """
     rng = random.Random(seed)
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     acknowledged = _write_entries(wal, rng.randrange(1, 4), rng.randrange(1, 700), seed)
@@ -113,7 +129,11 @@ def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: 
 
 @pytest.mark.slow
 def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
-    """This includes the last write: it is complete, so a crash cannot explain the wrong checksum."""
+    """One bit is flipped in each written byte in turn, and in some unused ones.
+
+    The log must be refused, or else return all entries. This includes the last write: it is complete, so a crash cannot
+    explain the wrong checksum.
+    """
     wal = new_log(RealFiles(), tmp_path, segment_size=2048)
     written = _write_entries(wal, 7, 300, seed=3)
     wal.close()
@@ -136,10 +156,12 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
                 assert found == written, f"bit flipped at {position} of {path.name}"
             path.write_bytes(whole)
 
+    # The seven entries alone have 2100 bytes.
     assert refused > 2000
 
 
 def test_the_error_names_file_offset_and_remedy(tmp_path: Path) -> None:
+    """Byte 700 is in the second of five writes. The error points to the start of the damaged frame."""
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     _write_entries(wal, 5, 300, seed=3)
     wal.close()
@@ -158,7 +180,10 @@ def test_the_error_names_file_offset_and_remedy(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("sector", range(1, 4))
 def test_a_sector_lost_before_later_writes_is_damage(tmp_path: Path, sector: int) -> None:
-    """Zeros at the end are a torn write, but a later write proves that the data before it was synced."""
+    """A sector in the middle of the log is zeroed.
+
+    At the end of the log that would be a torn write, but the later writes prove that this one had been synced.
+    """
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     _write_entries(wal, 8, 300, seed=3)
     wal.close()
@@ -173,6 +198,7 @@ def test_a_sector_lost_before_later_writes_is_damage(tmp_path: Path, sector: int
 
 
 def test_a_missing_segment_is_refused(tmp_path: Path) -> None:
+    """First the second segment is taken away, and then the first. With both back in place, all 30 entries are read."""
     wal = new_log(RealFiles(), tmp_path)
     _write_entries(wal, 30, 500, seed=1)
     wal.close()
@@ -189,6 +215,7 @@ def test_a_missing_segment_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
+    """Two logs have the same entries, but each has a random salt. One gets the second segment of the other."""
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         wal = new_log(RealFiles(), tmp_path / name)
@@ -202,6 +229,10 @@ def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
 
 
 def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) -> None:
+    """The first segment is replaced by an earlier copy of itself, as by a partial restore from a backup.
+
+    The copy is valid on its own, but the second segment does not continue the checksum of its last frame.
+    """
     wal = new_log(RealFiles(), tmp_path)
     _write_entries(wal, 2, 500, seed=1)
     path = next(tmp_path.glob("*.wal"))
@@ -216,6 +247,7 @@ def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) ->
 
 
 def test_a_torn_looking_end_before_a_later_segment_is_damage(tmp_path: Path) -> None:
+    """A sector in the last write of the first segment is zeroed. Later segments prove that it had been synced."""
     wal = new_log(RealFiles(), tmp_path)
     _write_entries(wal, 9, 1000, seed=1)
     wal.close()
@@ -230,6 +262,10 @@ def test_a_torn_looking_end_before_a_later_segment_is_damage(tmp_path: Path) -> 
 
 
 def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
+    """Two copies of a log are continued differently. Entry 2 of one is then spliced together with entry 3 of the other.
+
+    Each frame is valid and at the right offset, so only the chain of checksums reveals the mix.
+    """
     wal = new_log(RealFiles(), tmp_path)
     _write_entries(wal, 1, 100, seed=1)
     wal.close()
@@ -253,7 +289,11 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("header_lost", [False, True])
 def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool) -> None:
-    """Otherwise a client could turn a power failure into an unrecoverable log."""
+    """The last write is torn, and the part of its value that reached the disk looks like a frame.
+
+    Taken for a later write, it would make the log look corrupt. A client could then turn a power failure into an
+    unrecoverable log.
+    """
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     written = _write_entries(wal, 2, 300, seed=1)
     path = next(tmp_path.glob("*.wal"))
@@ -265,6 +305,9 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
     forged = b"".join(build_frame([], 6 * SECTOR, 0, 0, 0 if header_lost else wal.metadata.salt)[0])
     data = bytearray(path.read_bytes())
     data[6 * SECTOR : 6 * SECTOR + len(forged)] = forged
+
+    # The crash loses the write up to sector 5, or only sector 4. Without the header, only the salt, which a client
+    # cannot know, exposes the forged frame.
     lost = start if header_lost else 4 * SECTOR
     data[lost : 5 * SECTOR] = bytes(5 * SECTOR - lost)
     path.write_bytes(data)
@@ -276,6 +319,10 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
 
 @pytest.mark.parametrize("garbage", [b"\x01", b"garbage", b"\xff" * 31, b"cwl", b"\xff" * 600])
 def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes) -> None:
+    """Bytes that are no frame are treated as a torn write and erased, so the second restart finds none.
+
+    "cwl" is how a real frame begins, and 31 bytes are one short of a header.
+    """
     wal = new_log(RealFiles(), tmp_path)
     written = _write_entries(wal, 2, 300, seed=1)
     wal.close()
@@ -294,6 +341,7 @@ def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes
 
 
 def test_a_file_cut_short_loses_its_last_write_only(tmp_path: Path) -> None:
+    """The file ends five bytes before the end of the third write. That entry is dropped, and can be written again."""
     wal = new_log(RealFiles(), tmp_path)
     written = _write_entries(wal, 3, 300, seed=1)
     wal.close()
@@ -311,6 +359,7 @@ def test_a_file_cut_short_loses_its_last_write_only(tmp_path: Path) -> None:
 
 
 def test_a_log_that_ends_before_its_commit_is_refused(tmp_path: Path) -> None:
+    """The hard state says that entries up to 7 are committed, but the log has only entry 1, so data was lost."""
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(HardState(1, 1, 7), [entry(1)]))
     wal.close()
@@ -320,6 +369,7 @@ def test_a_log_that_ends_before_its_commit_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("skip", "lost"), [("wal-fdatasync", True), ("dir-fsync", True), (None, False)])
 def test_a_skipped_sync_loses_acknowledged_writes(tmp_path: Path, skip: str | None, lost: bool) -> None:
+    """This checks the simulated disk: if it ignores the syncs of files or directories, a crash must lose the entry."""
     files = LossyFiles(skip=[skip] if skip else [])
     wal = new_log(files, tmp_path)
     wal.write(Wal.encode(None, [entry(1)]))
@@ -443,6 +493,11 @@ class _Run:
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(steps=steps, seed=st.integers(0, 1 << 16))
 def test_all_synced_writes_are_recovered(steps: list[tuple[str, int]], seed: int) -> None:
+    """Random writes, snapshot marks, purges, restarts and crashes are applied to a log and to a simple model.
+
+    After each restart or crash, `_Run` asserts that the log has what the model has. Only a write that was interrupted
+    may be either present or absent.
+    """
     with tempfile.TemporaryDirectory() as name:
         run = _Run(Path(name), seed)
         for verb, number in steps:
