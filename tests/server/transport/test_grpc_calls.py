@@ -1,4 +1,17 @@
-"""gRPC calls: unary calls and streams, errors, deadlines and cancellation."""
+"""gRPC calls: unary calls and streams, errors, deadlines and cancellation.
+
+`GrpcClient(method, handler)` is an HTTP/2 client, connected in memory to a server that has only this handler and
+accepts requests of up to `LIMIT` (1000) bytes. `call` sends a whole request and `start_stream` leaves the call open;
+both return its stream ID. What is sent through `client.h2` is delivered by the next `exchange`, or by `run_loop`, which
+also lets the server's tasks run.
+
+`client.status(call)` is the (code, text) that ended the call, with code 0 for OK, or None while it is open.
+`client.codes` is the server's count of finished calls by code. A handler that returns a `Pending` responds when the
+test resolves it. An `INITIAL_WINDOW_SIZE` of 0 makes a client that reads nothing.
+
+Lease renewals are a batched call: the handler gets a list of the requests that have arrived, and answers the first ones
+or all. `_renewed` answers all, and `_renewed_ids` returns the lease IDs in the responses so far.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +52,7 @@ def _no_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_handler_sees_metadata_and_deadline() -> None:
+    """Of a repeated header, the first counts. A "-bin" header is in base64, and "500m" is 500 milliseconds."""
     seen: list[Context] = []
 
     def handler(ctx: Context, request: Any) -> Any:
@@ -57,6 +71,7 @@ async def test_a_handler_sees_metadata_and_deadline() -> None:
 
 
 async def test_a_refusal_returns_its_code_and_text() -> None:
+    """gRPC requires the text to be percent-encoded. A refusal is a normal outcome, and no error of the handler."""
     status = Status(statuses.NOT_FOUND, "nothing: 100 % of Grüße\n")
 
     def handler(ctx: Context, request: Any) -> Any:
@@ -82,6 +97,7 @@ async def test_a_failed_handler_is_reported_without_details_to_the_client() -> N
 
 
 async def test_a_response_in_parts_is_one_message() -> None:
+    """A handler may return its encoded response as a list of pieces, even empty ones. The client gets them joined."""
     raw = RESPONSE.SerializeToString()
     pending: Pending[Any] = Pending()
 
@@ -98,7 +114,10 @@ async def test_a_response_in_parts_is_one_message() -> None:
 
 @pytest.mark.parametrize("method", [methods.KV_PUT, methods.WATCH])
 async def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
-    """grpcio cancels calls to a removed member. Without a response, the client would wait forever."""
+    """The work that a handler waits for is cancelled inside the server, while the client still waits.
+
+    That happens when grpcio cancels calls to a removed member. Without a response, the client would wait forever.
+    """
     pending: Pending[Any] = Pending()
 
     async def stream(ctx: Context, stream: CallStream) -> None:
@@ -118,6 +137,7 @@ async def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
 
 @pytest.mark.parametrize("how", ["reset", "gone"])
 async def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
+    """The handler starts endless work that runs in steps. A cancelled call or a lost connection must close it."""
     given_up: list[str] = []
 
     def work() -> Generator[int, None, None]:
@@ -142,6 +162,7 @@ async def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
 
 
 async def test_a_request_that_is_too_large_is_refused_before_it_is_complete() -> None:
+    """Only 100 bytes are sent, but their prefix announces 5000. The server must not wait for the remainder."""
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
 
     call = client.open(client.headers())
@@ -171,6 +192,7 @@ async def test_data_after_the_request_is_refused() -> None:
     ],
 )
 async def test_invalid_requests(body: bytes, text: str) -> None:
+    """The bodies are: no message, a truncated one, two messages, one flagged as compressed, and invalid protobuf."""
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
     code, reported = client.status(client.request(body, client.headers())) or (0, "")
     assert code == statuses.INTERNAL
@@ -189,8 +211,11 @@ async def test_invalid_requests(body: bytes, text: str) -> None:
     ],
 )
 async def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> None:
+    """One header of a valid request is replaced or added. A timeout has at most 8 digits, and "-bin" needs base64."""
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
     headers = [header for header in client.headers() if header[0] != name]
+
+    # HTTP/2 requires pseudo-headers, such as ":method", to come first.
     at = 0 if name.startswith(":") else len(headers)
     headers.insert(at, (name, value))
 
@@ -214,6 +239,7 @@ def watch(number: int) -> rpc_pb2.WatchRequest:
 
 
 async def test_a_stream_has_messages_in_both_directions() -> None:
+    """The handler echoes each request's ID. When the client ends its side, the call ends with OK and is removed."""
     client = GrpcClient(methods.WATCH, _echo)
 
     call = client.start_stream(watch(1), watch(2))
@@ -238,8 +264,13 @@ async def _two_responses(ctx: Context, stream: CallStream) -> None:
 
 @pytest.mark.parametrize("waits_for", ["room", "request"])
 async def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -> None:
+    """The server stops while the handler waits: for room to send its first response, or for the next request.
+
+    Either way, the client gets that response whole, and then the status.
+    """
     client = GrpcClient(methods.WATCH, _two_responses)
     if waits_for == "room":
+        # Three bytes are less than one response.
         client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 3})
 
     call = client.start_stream()
@@ -256,6 +287,7 @@ async def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -
 
 
 async def test_a_handler_waits_for_the_flow_control_window() -> None:
+    """`send` blocks in the third of ten responses, until the client makes room for more."""
     sent: list[int] = []
 
     async def handler(ctx: Context, stream: CallStream) -> None:
@@ -277,7 +309,7 @@ async def test_a_handler_waits_for_the_flow_control_window() -> None:
 
 
 async def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
-    """The client can send as much as the initial window allows, and no more."""
+    """The handler never reads. The client can send as much as the initial window allows, and gets no more room."""
 
     async def handler(ctx: Context, stream: CallStream) -> None:
         await asyncio.Event().wait()
@@ -295,6 +327,7 @@ async def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
 
 
 async def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
+    """The client resets the stream while the handler waits for a request. The handler can then no longer send."""
     ended: list[str] = []
 
     async def handler(ctx: Context, stream: CallStream) -> None:
@@ -325,6 +358,7 @@ async def test_a_stream_ends_at_its_deadline() -> None:
 
 
 async def test_a_stream_whose_deadline_passes_before_it_begins_is_answered() -> None:
+    """The handler's task is cancelled before its first step, so it cannot send the status itself."""
     client = GrpcClient(methods.WATCH, _echo)
     call = client.start_stream(more=[("grpc-timeout", "1S")])
     stream = client.connection.streams[call]
@@ -336,6 +370,7 @@ async def test_a_stream_whose_deadline_passes_before_it_begins_is_answered() -> 
 
 
 async def test_a_stream_request_that_is_too_large() -> None:
+    """The second request exceeds the limit of 1000 bytes. The first is still answered, and then the call ends."""
     client = GrpcClient(methods.WATCH, _echo)
     call = client.start_stream(watch(1), b"x" * 5000)
     await client.run_loop()
@@ -347,6 +382,7 @@ async def test_a_stream_request_that_is_too_large() -> None:
 
 
 async def test_a_server_stream_needs_a_request() -> None:
+    """This method takes one request and streams its responses. The client ends its side without the request."""
     client = GrpcClient(methods.KV_RANGE_STREAM, _echo)
     call = client.request(b"", client.headers())
     await client.run_loop()
@@ -356,6 +392,11 @@ async def test_a_server_stream_needs_a_request() -> None:
 async def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """A connection may buffer 1000 bytes of incomplete requests here, and each large one has about 900.
+
+    `first` and `second` use that up, so `newest` is refused. `executed` has already reached its handler, and `small` is
+    exempt because it has sent under 100 bytes.
+    """
     monkeypatch.setattr("coord.server.transport.grpc_calls._BUFFERED_BYTES", 1000)
     monkeypatch.setattr("coord.server.transport.grpc_calls._SMALL_BUFFER_BYTES", 100)
     large = message(rpc_pb2.PutRequest(key=b"k" * 900))
@@ -377,6 +418,11 @@ async def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(
 async def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_to_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """Three puts get responses of 5000 bytes at the same moment, but the client reads nothing.
+
+    Two are queued. The unsent data is then over the limit, which is 1000 bytes here, so the third call gets an error
+    instead.
+    """
     monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 1000)
     applied: Pending[bytes] = Pending()
@@ -391,6 +437,10 @@ async def test_large_responses_to_writes_are_dropped_while_their_client_has_too_
 
 
 async def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client reads nothing, and each stream sends 5000 bytes.
+
+    The first stream waits, and alone exceeds the connection's limit of 1000 unsent bytes, so the second is ended.
+    """
     monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
 
     client = GrpcClient(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000))
@@ -417,7 +467,11 @@ def live_objects(kind: type[Any]) -> list[int]:
 
 @pytest.mark.parametrize("begins", [False, True])
 async def test_a_cancelled_stream_has_no_reference_cycles(begins: bool) -> None:
-    """Otherwise the timer of a stream that was cancelled before it began would keep it in memory until its deadline."""
+    """With the garbage collector off, the server's object for a stream must be freed when the client cancels it.
+
+    `begins` says whether its handler has started by then. If it has not, the timer for the distant deadline could keep
+    the stream in memory.
+    """
     client = GrpcClient(methods.WATCH, _echo)
     gc.collect()
     gc.disable()
@@ -451,6 +505,7 @@ def _renewed_ids(client: GrpcClient, call: int) -> list[int]:
 
 
 async def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
+    """The response is there before the event loop has run at all, because a batched call needs no task."""
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     call = client.call(_renewal(1))
     assert _renewed_ids(client, call) == [1]
@@ -461,6 +516,11 @@ async def test_a_batched_call_responds_and_ends_in_the_read_callback() -> None:
 
 @pytest.mark.parametrize("same_call", [True, False])
 async def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_together(same_call: bool) -> None:
+    """The client ends its side of a call and cancels a call, and both frames arrive in one read.
+
+    If it is the same call, that counts as cancelled and gets no final status (trailers). Otherwise it ends with OK.
+    Either way, the `last` call on the connection must work, and adds one OK.
+    """
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
 
     call = client.start_stream(_renewal(1))
@@ -474,6 +534,7 @@ async def test_no_trailers_are_sent_if_a_call_is_half_closed_and_cancelled_toget
 
 
 async def test_a_last_request_is_handled_although_its_call_is_cancelled_immediately() -> None:
+    """The request and the cancellation arrive in one read. The lease is still renewed, so the call counts as OK."""
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
 
     call = client.start_stream()
@@ -485,6 +546,7 @@ async def test_a_last_request_is_handled_although_its_call_is_cancelled_immediat
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_requests_are_answered_in_order_however_they_are_split_and_delayed(seed: int) -> None:
+    """The handler answers one to three of 99 renewals at a time, either immediately or later."""
     random = Random(seed)
     delayed = deque[Callable[[], None]]()
 
@@ -538,6 +600,7 @@ async def test_requests_that_arrive_during_a_batch_form_the_next_one() -> None:
 
 
 async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
+    """The refusal drops request 2. Answering request 3 after that would leave a gap in the responses."""
     first: Pending[list[bytes]] = Pending()
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first)
@@ -558,6 +621,7 @@ async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
 
 
 async def test_requests_wait_while_a_response_is_unsent() -> None:
+    """The client has no room for the first response. Once it makes room, the other two requests are answered too."""
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
 
@@ -568,10 +632,15 @@ async def test_requests_wait_while_a_response_is_unsent() -> None:
 
 
 async def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a limit of one request, every batch is full. The client sends more than its flow-control window in total,
+    which works only if the server keeps extending the window.
+    """
     monkeypatch.setattr(grpc_calls, "_BATCH_REQUESTS", 1)
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     call = client.start_stream()
+
+    # The put is only padding: the server reads it as a renewal of almost the maximum size.
     request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
 
     for _ in range(STREAM_WINDOW // len(request) + 1):
@@ -580,6 +649,9 @@ async def test_the_window_reopens_when_a_full_batch_empties_the_buffer(monkeypat
 
 
 async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
+    """Each request arrives while the previous one is still being handled. The client sends more than its flow-control
+    window in total, which works only if the server keeps extending the window.
+    """
     batches: list[Pending[list[bytes]]] = []
 
     def handler(ctx: Context, requests: list[Any]) -> Any:
@@ -588,6 +660,8 @@ async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
 
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, handler)
     call = client.start_stream(_renewal(1))
+
+    # The put is only padding: the server reads it as a renewal of almost the maximum size.
     request = message(rpc_pb2.PutRequest(value=bytes(LIMIT - 10)))
 
     for _ in range(STREAM_WINDOW // len(request) + 1):
@@ -598,6 +672,7 @@ async def test_the_window_reopens_although_a_batch_is_always_pending() -> None:
 
 
 async def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Twenty calls have 100 requests waiting each. Decoded requests are large, so each call decodes only its share."""
     monkeypatch.setattr(grpc_calls, "_CONNECTION_REQUESTS", 100)
     sizes: list[int] = []
 
@@ -615,6 +690,10 @@ async def test_the_batches_of_a_connection_share_a_limit(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("code", [statuses.CANCELLED, statuses.STOPPED.code, statuses.DEADLINE_EXCEEDED])
 async def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: int) -> None:
+    """While its batch is unfinished, the call is cancelled by the client, ended by the server, or misses its deadline.
+
+    The garbage collector is off, so the call's object disappears only if nothing refers to it any more.
+    """
     cancelled: list[bool] = []
 
     class Batch(Pending[Any]):
@@ -626,6 +705,7 @@ async def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: 
     gc.collect()
     gc.disable()
     try:
+        # One nanosecond, or nine hours.
         timeout = "1n" if code == statuses.DEADLINE_EXCEEDED else "9H"
         call = client.start_stream(_renewal(1), more=[("grpc-timeout", timeout)])
         if code == statuses.CANCELLED:
@@ -649,6 +729,7 @@ async def test_an_interrupted_batched_call_cancels_its_batch_and_is_freed(code: 
 
 
 async def test_a_batched_call_is_checked_when_it_opens() -> None:
+    """The server is stopping, so the call is refused immediately, before it has sent any request."""
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     client.table.serving = False
     call = client.start_stream()
