@@ -1,3 +1,8 @@
+"""`WatcherIndex`, which finds the watchers whose range contains a key. Here a watcher is just a number.
+
+`matching` returns groups of watchers that have the same range; a group is a dict with the watchers as its keys.
+"""
+
 from __future__ import annotations
 
 import random
@@ -20,6 +25,7 @@ def wants(key: bytes, start: bytes, end: bytes | None) -> bool:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
+    """Watchers on single keys, ranges and open-ended ranges come and go at random, with a lookup after each change."""
     rng = random.Random(seed)
     index: WatcherIndex[int] = WatcherIndex()
     watchers: dict[int, tuple[bytes, bytes | None]] = {}
@@ -38,6 +44,8 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
         assert sorted(one for group in index.matching(key) for one in group) == [
             one for one in sorted(watchers) if wants(key, *watchers[one])
         ]
+
+        # `may_match` is a quick check for several keys. It must never miss a match, and is exact for a single key.
         keys = rng.sample(KEYS, rng.choice((1, 3)))
         assert index.may_match(keys) or not any(map(index.matching, keys))
         assert index.may_match([key]) == bool(index.matching(key))
@@ -45,6 +53,7 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
 
 
 def test_a_thousand_other_watchers_need_few_comparisons():
+    """Each watcher has its own prefix. The key counts how often it is compared: a linear search would need 1000."""
     index: WatcherIndex[int] = WatcherIndex()
     for number in range(1000):
         index.add(number, b"/service/%04d/" % number, b"/service/%04d0" % number)
@@ -65,6 +74,7 @@ def test_a_thousand_other_watchers_need_few_comparisons():
 
 
 def test_removing_an_unknown_watcher_breaks_an_invariant():
+    """Removing watcher 2, which was never added, raises `KeyError`. Adding watcher 1 twice breaks an invariant."""
     index: WatcherIndex[int] = WatcherIndex()
     index.add(1, b"a", b"c")
     with pytest.raises(KeyError):

@@ -264,6 +264,13 @@ class Simulation:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
+    """Run 500 random actions, then let all clients read to the end.
+
+    `step` and `finish` do the asserting: they compare what each watcher has received with a reference that keeps every
+    change.
+    """
+    # Tiny limits make this short run fill queues and split batches. Some vary with the seed, so that both ways of
+    # catching up are used, and the quota is sometimes exhausted.
     monkeypatch.setattr("coord.server.watch.stream.QUEUE_RESPONSES", 6)
     monkeypatch.setattr("coord.server.watch.catch_up.REVISIONS_PER_RESPONSE", 4)
     monkeypatch.setattr("coord.server.watch.catch_up._FEW_KEYS", seed % 3)
@@ -275,4 +282,6 @@ def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
     for _ in range(500):
         simulation.step()
     simulation.finish()
+
+    # The store has at most one record for each change.
     assert sum(1 for _ in simulation.watched.backend.scan(Bucket.KEY)) <= len(simulation.reference.log)
