@@ -1,4 +1,7 @@
-"""Conversion of operations and results to and from protobuf, with and without a namespace."""
+"""Conversion of operations and results to and from protobuf, with and without a namespace.
+
+A namespace is a prefix that the client adds to the keys of requests and removes from those of responses.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ HEADER = rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, member_id=2, revision=3, r
 
 
 def test_read_with_all_fields() -> None:
+    """The arguments of `Get` are in the order of the fields below, and its numbers differ so that a mix-up shows."""
     sent = convert.request(
         Get(b"a", b"b", 1, 2, Order.DESCEND, Target.VALUE, True, True, True, 3, 4, 5, 6), namespace=b"n/"
     )
@@ -52,6 +56,8 @@ def test_put_and_delete() -> None:
     assert convert.request(put, b"n/") == rpc_pb2.PutRequest(
         key=b"n/a", value=b"v", lease=5, prev_kv=True, ignore_value=True, ignore_lease=True
     )
+
+    # A range without an upper bound must stop at the end of the namespace. "n0" is the first key after all of "n/".
     delete = ops.Delete(b"a", EVERYTHING, True)
     assert convert.request(delete, b"n/") == rpc_pb2.DeleteRangeRequest(key=b"n/a", range_end=b"n0", prev_kv=True)
 
@@ -67,6 +73,7 @@ def test_put_and_delete() -> None:
     ],
 )
 def test_condition_sets_the_operand_of_its_attribute(attribute: Attribute, field: str) -> None:
+    """In protobuf, each attribute of a key is compared with a field of its own, of which exactly one must be set."""
     for operand in (b"x", b"") if attribute is Attribute.VALUE else (7, 0):
         condition = Compare(b"a", attribute, Relation.LESS, operand, b"b")
         [sent] = convert.request(Txn((condition,)), b"n/").compare
@@ -80,6 +87,7 @@ def test_condition_sets_the_operand_of_its_attribute(attribute: Attribute, field
 
 
 def test_empty_previous_value_is_returned() -> None:
+    """A `prev_kv` that is present but has only default values must not be mistaken for a missing one."""
     response = rpc_pb2.PutResponse(prev_kv=mvcc_pb2.KeyValue())
     assert convert.put_result(response).previous == KeyValue(b"")
 
@@ -98,6 +106,8 @@ def test_results_of_a_transaction_are_in_order() -> None:
 
     found = convert.txn_result(response)
     assert [type(result) for result in found.results] == [PutResult, TxnResult, RangeResult, DeleteResult]
+
+    # A result of none of the four kinds is an error.
     with pytest.raises(RequestError):
         convert.txn_result(rpc_pb2.TxnResponse(responses=[rpc_pb2.ResponseOp()]))
 
@@ -106,10 +116,13 @@ def test_keys_of_a_lease_outside_of_the_namespace_are_left_out() -> None:
     response = rpc_pb2.LeaseTimeToLiveResponse(ID=1, TTL=2, grantedTTL=3, keys=[b"n/a", b"other", b"n/"])
     assert convert.lease_info(response, b"n/").keys == (b"a", b"")
     assert convert.lease_info(response).keys == (b"n/a", b"other", b"n/")
+
+    # The server reports a lease that does not exist with a TTL of -1.
     assert not convert.lease_info(rpc_pb2.LeaseTimeToLiveResponse(ID=1, TTL=-1)).exists
 
 
 def test_unknown_kinds_of_alarms() -> None:
+    """An alarm type that this version does not know is reported by its number, instead of failing the call."""
     response = rpc_pb2.AlarmResponse()
     response.alarms.add(memberID=5, alarm=rpc_pb2.NOSPACE)
     response.MergeFromString(bytes([0x12, 4, 0x08, 6, 0x10, 99]))  # member 6 has an alarm of type 99
@@ -128,6 +141,10 @@ def covers(message: rpc_pb2.RangeRequest, key: bytes) -> bool:
 
 @given(namespace=KEYS, key=KEYS.filter(bool), end=KEYS, probe=st.binary(max_size=5))
 def test_ranges_stay_in_their_namespace(namespace: bytes, key: bytes, end: bytes, probe: bytes) -> None:
+    """The same range is requested with and without a namespace, and `probe` is any key.
+
+    With the namespace, the request must cover exactly the same keys under that prefix, and no key outside it.
+    """
     inside = convert.request(Get(key, end), namespace)
     outside = convert.request(Get(key, end))
     assert covers(inside, namespace + probe) == covers(outside, probe)
@@ -136,6 +153,7 @@ def test_ranges_stay_in_their_namespace(namespace: bytes, key: bytes, end: bytes
 
 
 def test_namespace_that_ends_in_0xff() -> None:
+    """A range without an upper bound ends where the namespace does, even if its last byte cannot be incremented."""
     for namespace, key in itertools.product((b"\xff", b"\xff\xff", b"a\xff"), (b"k", b"\xff")):
         sent = convert.request(ops.get(key, from_key=True), namespace)
         assert sent.range_end == prefix_end(namespace)

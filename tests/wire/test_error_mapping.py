@@ -1,4 +1,9 @@
-"""Translation of gRPC statuses to errors, especially whether a write may have taken effect."""
+"""Translation of gRPC statuses to errors, especially whether a write may have taken effect.
+
+`lookup` returns what a status means, such as whether the request may be retried, and `error` builds the exception that
+the user gets. The statuses in `WITHOUT_EFFECT` show that the request was not carried out. After those in
+`UNKNOWN_OUTCOME` it may have been. `REFUSED` pairs each definite refusal with its exception class.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +93,7 @@ def test_failures_without_effect_can_be_repeated(status: Status) -> None:
 
 @pytest.mark.parametrize("status", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
 def test_writes_with_unknown_outcome(status: Status) -> None:
+    """The write may have been applied, so the caller must be told so, and must not simply repeat it."""
     error = error_mapping.error(status, write=True)
     assert type(error) is errors.OutcomeUnknown
     assert not error.outcome_known
@@ -98,12 +104,14 @@ def test_writes_with_unknown_outcome(status: Status) -> None:
 
 @pytest.mark.parametrize("status", UNKNOWN_OUTCOME, ids=ids(UNKNOWN_OUTCOME))
 def test_reads_never_have_an_unknown_outcome(status: Status) -> None:
+    """A read changes nothing, so it does not matter whether the server carried it out."""
     assert error_mapping.error(status, write=False).outcome_known
 
 
 @pytest.mark.parametrize(("status", "kind"), REFUSED, ids=ids([status for status, _ in REFUSED]))
 @pytest.mark.parametrize("write", [False, True])
 def test_refused_requests(status: Status, kind: type[errors.CoordError] | None, write: bool) -> None:
+    """A refusal raises its own class, or `RequestRefused` if `kind` is None. It is final, and keeps its details."""
     error = error_mapping.error(status, write=write, endpoint="a:1", attempts=3)
     assert type(error) is (kind or errors.RequestRefused)
     assert error.outcome_known
@@ -123,6 +131,7 @@ def test_refused_requests(status: Status, kind: type[errors.CoordError] | None, 
     ],
 )
 def test_invalid_tokens_cause_a_new_login(status: Status) -> None:
+    """`login` makes the client log in again and retry. That is safe only because the request was not applied."""
     assert error_mapping.lookup(status).login
     assert not error_mapping.lookup(status).maybe_applied
 
@@ -132,11 +141,13 @@ def test_wrong_password_does_not_cause_a_new_login() -> None:
 
 
 def test_timeouts() -> None:
+    """A read that misses its deadline (code 4) and a write that was never sent are plain timeouts: nothing changed."""
     assert type(error_mapping.error(Status(4, "Deadline Exceeded"), write=False)) is errors.CallTimeout
     assert type(error_mapping.error(error_mapping.CONNECT_TIMED_OUT, write=True, sent=False)) is errors.CallTimeout
 
 
 def test_only_failed_connections_count_as_not_reached() -> None:
+    """Every other failure in the two lists happens after a connection was made, so the endpoint counts as reached."""
     not_reached = [status for status in [*WITHOUT_EFFECT, *UNKNOWN_OUTCOME] if not error_mapping.lookup(status).reached]
     assert not_reached == [error_mapping.unreached("Connection refused")]
 
@@ -147,6 +158,7 @@ def test_failed_connection_names_endpoint_and_reason() -> None:
 
 
 def test_certificate_errors_are_permanent() -> None:
+    """The client creates these statuses when a TLS handshake fails because of either side's certificate."""
     for text in (error_mapping.NOT_TRUSTED, error_mapping.NOT_ACCEPTED):
         status = Status(statuses.UNAUTHENTICATED, f"{text}why")
         assert type(error_mapping.error(status, write=True)) is errors.CertificateError
@@ -155,12 +167,14 @@ def test_certificate_errors_are_permanent() -> None:
 
 def test_every_declared_status_is_translated() -> None:
     """A new status in `coord._wire.statuses` must not fall through to "unknown outcome"."""
+    # Only the codes UNAVAILABLE and CANCELLED may stand for a request that was interrupted.
     for name, status in vars(statuses).items():
         if isinstance(status, Status) and status.code not in (statuses.UNAVAILABLE, statuses.CANCELLED):
             assert not error_mapping.lookup(status).maybe_applied, name
 
 
 def test_exceptions_of_the_server() -> None:
+    """The server's "compacted" status does not say up to which revision, so the error has 0 for it."""
     error = error_mapping.error(statuses.COMPACTED, write=False)
     assert isinstance(error, errors.Compacted)
     assert error.compact_revision == 0
