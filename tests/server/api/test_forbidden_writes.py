@@ -1,4 +1,12 @@
-"""An unauthorized write costs nothing: it is not validated, never enters the log, and raises no alarm."""
+"""An unauthorized write costs nothing: it is not validated, never enters the log, and raises no alarm.
+
+`api` is an in-memory member whose handlers are called directly. After `enable_authentication`, the token "ann" is a
+user without permissions, and an empty token is an anonymous caller. `WRITES` has one request for each method that
+writes keys.
+
+`hold_read_barrier` makes the member seem behind the leader until the test resolves the barrier. `required=True` is
+--require-auth: while authentication is disabled, the server serves only root's certificate.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +74,9 @@ def start_call(api: MemberApi, method: Method, token: str, **fields: Any) -> Any
 async def test_forbidden_writes_are_refused_first(
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, token: str, text: str
 ) -> None:
+    """Each kind of write is refused before the quota check and the validation of transactions, and adds no
+    log entry.
+    """
     await enable_authentication(api)
     proposed = api.replica.commit
     expensive_check = Mock(return_value=False)
@@ -90,6 +101,7 @@ async def test_forbidden_writes_are_refused_first(
 async def test_a_member_that_is_behind_catches_up_before_it_refuses(
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, token: str
 ) -> None:
+    """The put is forbidden as far as this member knows, but the cluster has already allowed it. It must succeed."""
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=b"k")
     grant = pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)
     # The change that allows the put. This member has not applied it when the put arrives.
@@ -108,6 +120,11 @@ async def test_a_member_that_is_behind_catches_up_before_it_refuses(
 async def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabled(
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, token: str
 ) -> None:
+    """A put, a deletion, a transaction and a read wait for the member to catch up, from a caller who may do none of
+    them.
+
+    Disabling authentication ends the permission checks, so the calls must now be refused by --require-auth.
+    """
     requests = [*WRITES[:3], (methods.KV_RANGE, {"key": b"k"})]
     await enable_authentication(api)
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)
@@ -132,6 +149,10 @@ async def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabl
 async def test_a_permitted_read_is_admitted_again_after_it_has_waited(
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, method: Method, fields: dict[str, Any]
 ) -> None:
+    """Ann has the role root, so her read is allowed when it arrives.
+
+    She lacks root's certificate, so --require-auth must refuse it if authentication is disabled before it runs.
+    """
     await enable_authentication(api)
     await api.replica.propose(user="root", user_grant_role=pb.AuthUserGrantRoleRequest(user="ann", role="root"))
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)

@@ -1,4 +1,9 @@
-"""Watch events on a gRPC connection: written directly if the client keeps up, and by the stream's task otherwise."""
+"""Watch events on a gRPC connection: written directly if the client keeps up, and by the stream's task otherwise.
+
+`api` is an empty in-memory member, so its first put is revision 2. `client` speaks HTTP/2 to its watch handler without
+a socket. Each `CREATE` on a stream creates a watcher of the key "k". A stream queues at most `QUEUE_RESPONSES`
+responses; a watcher whose events do not fit falls behind, and counts as slow until it has caught up.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,9 @@ async def test_events_are_written_before_the_put_is_acknowledged(api: MemberApi,
 async def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue(
     api: MemberApi, client: GrpcClient
 ) -> None:
+    """One put causes three times as many responses as the queue holds. They are written directly, so no watcher is
+    slow.
+    """
     call = client.start_stream(*[CREATE] * 3 * QUEUE_RESPONSES)
     await client.run_loop(20)
 
@@ -78,6 +86,9 @@ async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: 
 
 
 async def test_the_requests_of_a_connection_are_spread_over_loop_iterations(api: MemberApi, client: GrpcClient) -> None:
+    """Ten streams of one connection ask for 100 watchers each. No single iteration of the loop may create more than
+    200.
+    """
     for _ in range(10):
         client.start_stream(*[CREATE] * 100)
 
