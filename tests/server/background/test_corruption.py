@@ -1,4 +1,10 @@
-"""The corruption check: comparing the hashes of all members."""
+"""The corruption check: comparing the hashes of all members.
+
+`hash_response(member, hash)` is a member's hash of revision 10, by default after a compaction at revision 3.
+`corrupt_members` takes the response of member 1, which is the leader, and then the responses or errors of members 2, 3
+and so on. Its `revision` (12) and `compacted` (3) are the leader's own after all have answered. A member answers only
+once it has applied what the leader had when it asked, so it cannot merely be slow.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +49,7 @@ def test_the_minority_is_corrupt_even_if_it_contains_the_leader() -> None:
 
 
 def test_without_a_majority_the_corrupt_member_is_unknown() -> None:
+    """The hashes differ, but none is shared by more than half of all members."""
     assert corrupt_members(hash_response(1, 7), hash_response(2, 8)) == [UNKNOWN_MEMBER]
     assert corrupt_members(hash_response(1, 7), hash_response(2, 8), hash_response(3, 9)) == [UNKNOWN_MEMBER]
     assert corrupt_members(hash_response(1, 7), hash_response(2, 8), UNREACHABLE) == [UNKNOWN_MEMBER], (
@@ -56,7 +63,11 @@ def test_members_that_do_not_respond_are_ignored() -> None:
 
 
 def test_a_member_that_lacks_the_revision_has_another_history() -> None:
-    """In #13766, members' revisions diverged, and etcd merely considered some of them slow."""
+    """FUTURE_REVISION means that a member has not reached revision 10, although it has applied the same entries.
+
+    If two of three say so, the leader is the odd one. In etcd's #13766, revisions diverged and the members were merely
+    considered slow.
+    """
     assert corrupt_members(hash_response(1, 7), FUTURE_REVISION, hash_response(3, 7)) == [2]
     assert corrupt_members(hash_response(1, 7), FUTURE_REVISION, FUTURE_REVISION) == [1]
     assert corrupt_members(hash_response(1, 7), hash_response(2, 7, compacted=2), hash_response(3, 7)) == [2], (
@@ -65,6 +76,9 @@ def test_a_member_that_lacks_the_revision_has_another_history() -> None:
 
 
 def test_a_member_ahead_of_the_committed_revision_has_another_history() -> None:
+    """The leader is at revision 12 and has compacted at 3. A member that is past either has diverged, whatever its
+    hash.
+    """
     assert corrupt_members(hash_response(1, 7), hash_response(2, 7, revision=13), hash_response(3, 7), revision=12) == [
         2
     ]
@@ -76,6 +90,10 @@ def test_a_member_ahead_of_the_committed_revision_has_another_history() -> None:
 
 
 def test_hashes_after_another_compaction_are_not_compared() -> None:
+    """The cluster compacts during the check, at revision 5 or 11, and member 2 answers after that.
+
+    Its hash then covers other records, or revision 10 is gone. Neither is a sign of corruption.
+    """
     assert (
         corrupt_members(hash_response(1, 7), hash_response(2, 8, compacted=5), hash_response(3, 7), compacted=5) == []
     )
@@ -84,6 +102,9 @@ def test_hashes_after_another_compaction_are_not_compared() -> None:
 
 @pytest.mark.parametrize(("code", "fatal"), [(errno.EMFILE, False), (errno.EIO, True)])
 async def test_a_failed_hash_stops_the_member_unless_it_only_lacked_a_descriptor(code: int, fatal: bool) -> None:
+    """EIO means that the store cannot be read, which is fatal. EMFILE, too many open files, is left to the
+    next check.
+    """
     replica = Mock()
     replica.state.members.list.return_value = [Mock()] * 3
     replica.state.hash_kv_steps.side_effect = OSError(code, "the hash failed")

@@ -199,6 +199,9 @@ def simulate(seed: int) -> None:
 
 
 def test_leases_end_on_time() -> None:
+    """Run the simulation with many seeds. It raises if a lease ends early or far too late, or if the
+    members disagree.
+    """
     for seed in range(SEEDS):
         simulate(seed)
 
@@ -265,6 +268,7 @@ def scheduled_only_once(patch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_known_defects_are_found(defect: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each defect patches a known bug in. The simulation must then fail, which shows that it can detect such bugs."""
     defect(monkeypatch)
     with pytest.raises(AssertionError):
         test_leases_end_on_time()
