@@ -1,4 +1,9 @@
-"""ServerConfig: etcd's messages for invalid settings, and the derived values."""
+"""ServerConfig: etcd's messages for invalid settings, and the derived values.
+
+`refusal(**settings)` validates a configuration that must be invalid, and returns the error's message. Where a test only
+calls `validate`, it checks that nothing is raised. By default, the member is named "default" and advertises the peer
+URL http://localhost:2380.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ def test_the_defaults_are_valid_and_warn_of_nothing() -> None:
 
 
 def test_five_heartbeats_are_enough() -> None:
+    """The election timeout must be at least five heartbeat intervals. Exactly five is valid."""
     ServerConfig(heartbeat_interval_ms=200, election_timeout_ms=1000).validate()
 
 
@@ -98,6 +104,7 @@ def test_peers_on_https_need_a_certificate() -> None:
 
 
 def test_unused_certificates_cause_a_warning() -> None:
+    """The client URL is plain HTTP by default, so the certificate is never used."""
     config = ServerConfig(client_security=Security(cert_file="c", key_file="k"))
     config.validate()
     assert "Ignored client key/cert files" in " ".join(config.warnings)
@@ -108,6 +115,7 @@ def test_a_certificate_without_key_is_refused() -> None:
 
 
 def test_joining_a_cluster_requires_its_members() -> None:
+    """The state "existing" means joining a running cluster, but no --initial-cluster says where that is."""
     assert "requires the other members" in refusal(initial_cluster_state="existing")
 
 
@@ -128,10 +136,12 @@ def test_quota_zero_is_the_default_and_negative_is_none(given: int, bytes_: int)
 
 @pytest.mark.parametrize(("heartbeat", "election", "ttl"), [(100, 1000, 2), (100, 500, 1), (500, 5000, 8), (10, 50, 1)])
 def test_the_shortest_lease_is_one_and_a_half_elections_rounded_up(heartbeat: int, election: int, ttl: int) -> None:
+    """The heartbeat interval and the election timeout are in milliseconds, and the TTL is in seconds."""
     assert ServerConfig(heartbeat_interval_ms=heartbeat, election_timeout_ms=election).lease_ttl_min_s == ttl
 
 
 def test_a_request_may_take_seven_seconds_by_default() -> None:
+    """As in etcd, the timeout is five seconds plus two election timeouts, which are one second each by default."""
     assert ServerConfig().request_timeout_s == 7.0
 
 

@@ -1,4 +1,10 @@
-"""Command line, environment and configuration file, as etcd reads them."""
+"""Command line, environment and configuration file, as etcd reads them.
+
+`flags.split` returns the flags of a command line by name, and the remaining arguments. `flags.build` makes a
+configuration from such flags, and `config_of` does both. `read` writes a configuration file and returns the flags that
+it sets. `FLAGS` is the table of etcd's flags, each of which sets a field (`Support.SET`), is accepted without effect,
+or is refused.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +51,7 @@ def test_booleans_have_no_value_or_one_after_an_equals_sign(argv: list[str], val
 
 
 def test_a_boolean_does_not_consume_the_next_argument() -> None:
+    """As in Go, "false" is not the flag's value here. It remains as an ordinary argument."""
     assert flags.split(["--unsafe-no-fsync", "false"])[1] == ["false"]
 
 
@@ -126,6 +133,7 @@ def test_feature_gates_set_the_same_fields_as_flags() -> None:
 
 
 def test_flags_that_kubernetes_distributions_pass_are_accepted() -> None:
+    """The first flag takes effect. The second has none in this server, and only causes a warning."""
     config = config_of("--experimental-compact-hash-check-enabled", "--socket-reuse-port")
     assert config.compact_hash_check
     assert any("--socket-reuse-port" in warning for warning in config.warnings)
@@ -162,6 +170,7 @@ def test_unsupported_features_are_refused_with_a_reason(name: str) -> None:
 
 
 def test_a_flag_without_effect_causes_a_warning_unless_it_has_its_default() -> None:
+    """Neither --enable-pprof nor --max-wals has an effect here, but 5 is the default of --max-wals."""
     warnings = config_of("--name=a", "--data-dir=a", "--enable-pprof", "--max-wals=5").warnings
     assert warnings == ["--enable-pprof is accepted for compatibility with etcd, and has no effect"]
 
@@ -204,13 +213,18 @@ def test_an_unknown_token_type_has_etcds_text() -> None:
 
 
 def test_every_flag_may_be_given_with_its_default() -> None:
+    """No flag, not even one of an unsupported feature, raises an error when it is given its default value."""
     config_of(*(f"--{flag.name}={flag.default}" for flag in FLAGS.values() if flag.default))
 
 
 def test_every_flag_that_sets_a_field_has_the_fields_default() -> None:
+    """The defaults are written down twice, as text in the table of flags and as values in `ServerConfig`. They must
+    agree.
+    """
     plain = ServerConfig()
     for flag in FLAGS.values():
         if flag.support is Support.SET:
+            # --enable-v2 has no fixed default. `scale` converts a duration from seconds to the unit of its field.
             value = None if flag.name == "enable-v2" else flags.read_value(flag, flag.default)
             shown = value * flag.scale if isinstance(value, float) else value
             assert shown == attrgetter(flag.field)(plain), flag.name
@@ -237,6 +251,7 @@ def test_environment_variables_may_have_the_experimental_prefix() -> None:
 
 
 def test_an_unknown_variable_is_a_warning() -> None:
+    """Only variables that begin with ETCD_ are meant for the server, so ETCDCTL_API causes no warning."""
     found, warnings = from_environment({}, {"ETCD_NONSENSE": "1", "ETCDCTL_API": "3"})
     assert found == {}
     assert warnings == ['unrecognized environment variable "ETCD_NONSENSE"']
@@ -253,6 +268,7 @@ def read(tmp_path: Path, text: str) -> dict[str, str]:
 
 
 def test_a_file_uses_the_names_of_the_flags(tmp_path: Path) -> None:
+    """A bare number for a duration means nanoseconds, as in etcd. The unknown key "nonsense" is ignored."""
     found = read(
         tmp_path,
         "name: x\nmax-txn-ops: 4\nunsafe-no-fsync: true\nlog-outputs: [stderr, /dev/null]\n"
@@ -291,6 +307,7 @@ def test_socket_options_in_a_file_are_read_like_flags(tmp_path: Path) -> None:
 
 
 def test_restrictions_of_clients_and_members_have_the_same_names_in_a_file(tmp_path: Path) -> None:
+    """The key `allowed-cn` sets the flag for clients or the one for peers, depending on its section."""
     assert read(tmp_path, "client-transport-security:\n  allowed-cn: [a, b]\n") == {"client-cert-allowed-cn": "a,b"}
     assert read(tmp_path, "peer-transport-security:\n  allowed-cn: [m]\n") == {"peer-cert-allowed-cn": "m"}
 
@@ -323,6 +340,9 @@ def test_a_bad_value_in_a_file_is_a_start_failure(tmp_path: Path) -> None:
 
 
 def test_unknown_keys_in_a_file_are_warnings(tmp_path: Path) -> None:
+    """A misspelled key, a section that is not a map, and an unknown key in a section are named. An empty
+    value is fine.
+    """
     path = tmp_path / "server.yaml"
     path.write_text("nmae: a\nwal-dir:\nsocket-options: 1\npeer-transport-security: {name: a, auto-tls: false}\n")
 
@@ -333,11 +353,17 @@ def test_unknown_keys_in_a_file_are_warnings(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("port", "key"), [("client", "client-crl-file"), ("peer", "crl-file")])
 def test_a_revocation_list_in_a_tls_section_is_refused(tmp_path: Path, port: str, key: str) -> None:
+    """Other misplaced keys only cause a warning, but ignoring this one would admit revoked certificates."""
     with pytest.raises(ConfigError, match=f"set {port}-crl-file at the top level"):
         read(tmp_path, f"{port}-transport-security:\n  {key}: /x\n")
 
 
 def test_a_backup_interval_below_a_second_needs_a_unit(tmp_path: Path) -> None:
+    """In a file, a bare number means nanoseconds, so 3600 is not an hour but far below a second.
+
+    Such continuous backups would rotate out all earlier ones. The error suggests a unit, as in "1h".
+    """
+
     def interval(value: object) -> float:
         return flags.build(read(tmp_path, f"backup-interval: {value}")).backup_interval_s
 
