@@ -1,4 +1,15 @@
-"""A server without a log, whose peers' responses are scripted."""
+"""A server without a log, whose peers' responses are scripted.
+
+`first_start` opens the data directory of server "a", whose URL is `A`; leaving the block and entering another is a
+restart. `responses` has what the peers answer, by URL, and the test may change it at any time. A response with a
+`cluster_id` comes from a running cluster, and one with a `newcomer` from another empty server.
+
+`_attempt` polls the peers once, and returns the membership or raises `Waiting`, which `assert_waits` expects.
+`called_by` reports a call from a member of a running cluster, whose URL is polled from then on.
+
+The founders of a cluster must all store the same founding record of their IDs. The one with the lowest ID writes it, so
+peers with IDs near `LAST_ID` leave that to "a".
+"""
 
 from __future__ import annotations
 
@@ -54,6 +65,7 @@ async def assert_waits(start: FirstStart, reason: str) -> None:
 
 
 async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path) -> None:
+    """ "a" writes the record. It becomes a member only when both "b" and "c" report the same one."""
     founders = f"a={A},b={B},c={C}"
     b = MembersResponse(newcomer=founder("b", LAST_ID - 1, initial_cluster=founders))
     c = MembersResponse(newcomer=founder("c", LAST_ID, initial_cluster=founders))
@@ -73,6 +85,11 @@ async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path)
 async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_used(
     tmp_path: Path, evidence: str
 ) -> None:
+    """Without its log, "a" cannot know whether it has voted under the ID in its founding record.
+
+    A member at `C` shows that the ID was in use: it has seen it connect, has its client URLs, or no longer lists it.
+    "a" must then take a new ID, and wait to be admitted.
+    """
     responses = {B: MembersResponse(newcomer=founder("b", LAST_ID))}
 
     # The founder stores its record and crashes. The cluster is founded with that record.
@@ -105,6 +122,10 @@ async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_use
 
 
 async def test_a_server_that_a_member_has_contacted_founds_no_cluster(tmp_path: Path) -> None:
+    """ "a" and "b" are both empty and could found a cluster. But a call from `C` shows that one exists already.
+
+    "a" waits, both while `C` does not respond and while that cluster has no leader, and writes no founding record.
+    """
     responses = {B: MembersResponse(newcomer=founder("b", 2))}
 
     with first_start(tmp_path, responses) as start:
@@ -117,6 +138,7 @@ async def test_a_server_that_a_member_has_contacted_founds_no_cluster(tmp_path: 
 
 
 async def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> None:
+    """The peers at `B` and `C` belong to clusters 8 and 9, and each has a place for a member at this server's URL."""
     added = [Member(ID=5, peerURLs=[A])]
     responses = {B: MembersResponse(cluster_id=8, members=added), C: MembersResponse(cluster_id=9, members=added)}
 
@@ -129,6 +151,10 @@ async def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> 
 async def test_an_added_member_is_taken_over_only_if_it_has_never_started(
     tmp_path: Path, evidence: dict[str, Any]
 ) -> None:
+    """An operator has added member 5 at this server's URL, so the empty server may take that ID.
+
+    It may not if any member has a name for 5 or has seen it connect, because 5 may then have voted.
+    """
     added: dict[str, Any] = {"cluster_id": 9, "members": [Member(ID=5, peerURLs=[A])]}
     responses = {B: MembersResponse(**added)}
 

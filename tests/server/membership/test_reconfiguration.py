@@ -1,6 +1,10 @@
 """Membership changes that are rejected while members are down.
 
 Source: etcd server/etcdserver/server.go mayAddMember, mayRemoveMember, mayPromoteMember.
+
+A cluster is written with one letter for each of its members 1, 2 and so on: v is a healthy voter, r a voter that has
+just restarted and does not count as healthy yet, d a dead one, n one that never started, l a learner, and b a learner
+that is behind. `ADD` adds a voter, and `LEARN` a learner.
 """
 
 from __future__ import annotations
@@ -80,6 +84,9 @@ LEARN = add(NEW_LEARNER)
     ],
 )
 def test_strict(members: str, change: Change, status: Status | None) -> None:
+    """By default, a change needs enough started and healthy voters for the quorum after it. `status` is None if it is
+    allowed.
+    """
     if status is None:
         change(reconfiguration(members))
         return
@@ -90,11 +97,16 @@ def test_strict(members: str, change: Change, status: Status | None) -> None:
 
 @pytest.mark.parametrize(("members", "change"), [("vn", ADD), ("vvd", ADD), ("vvd", LEARN), ("vvd", remove(2))])
 def test_without_strict_all_changes_are_allowed(members: str, change: Change) -> None:
+    """These changes endanger the quorum and are refused by default. Without the strict check, they raise nothing."""
     change(reconfiguration(members, strict=False))
 
 
 def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
-    """Raft would refuse to apply this, crashing the server immediately and on every restart with the same log."""
+    """Members 1 and 2 are the voters. Each removal was valid when it was proposed, so the second is refused when
+    applied.
+
+    Raft would refuse to apply it, crashing the server immediately and on every restart with the same log.
+    """
     members = Machine().sm.members
     for number in (1, 2, 3):
         members.put(Member(ID=number, isLearner=number == 3))
@@ -109,12 +121,19 @@ def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
 
 @pytest.mark.parametrize(("role", "promoted"), [("voter", True), ("learner", False), ("catching up", True)])
 def test_a_replacement_inherits_the_role_and_the_urls(role: str, promoted: bool) -> None:
+    """Member 3 replaces member 2, and gets its URL "b" instead of the "x" that it asked for.
+
+    It always begins as a learner. It is marked as catching up, and so will be promoted, unless member 2 was meant to
+    stay a learner.
+    """
     members = Machine().sm.members
     members.put(Member(ID=1))
     kind = MembershipChange.JOIN if role == "catching up" else MembershipChange.ADD
     members.change(MembershipChange(kind=kind, member=Member(ID=2, peerURLs=["b"], isLearner=role != "voter")))
 
     members.change(MembershipChange(kind=MembershipChange.REPLACE, member=Member(ID=3, peerURLs=["x"]), replaced=2))
+
+    # Read the members back from the backend, as after a restart.
     members.load()
 
     assert members.list()[1:] == [Member(ID=3, peerURLs=["b"], isLearner=True)]
