@@ -33,4 +33,5 @@ messages = st.builds(
 
 @given(messages)
 def test_a_message_is_decoded_as_it_was_encoded(sent: Message) -> None:
+    """The encoding begins with a length of four bytes, which the connection removes before decoding."""
     assert decode_message(encode_message(sent)[4:]) == sent

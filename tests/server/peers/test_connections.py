@@ -14,6 +14,9 @@ from coord.server.transport.certificates import Certificates
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 async def test_a_certificate_is_suspected_only_with_tls(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer closes the connection without a byte. With TLS it may have rejected our certificate, and the error says
+    so.
+    """
     reader = asyncio.StreamReader()
     reader.feed_eof()
     monkeypatch.setattr(OutgoingConnection, "_connect", AsyncMock(return_value=(reader, Mock())))

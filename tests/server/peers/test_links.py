@@ -1,4 +1,9 @@
-"""Connections to other members that are slow, silent or closed."""
+"""Connections to other members that are slow, silent or closed.
+
+`Peers` holds the outgoing connections of member 2 of cluster 1, and `set_members` tells it the URLs of the others, here
+of member 3. A `listener` is a fake peer port that counts its connections in `calls`, records the `kinds` of message
+that arrive, and sends no pings.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +55,9 @@ async def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
 
 
 async def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Entries of 30 MiB are sent into a buffer of 1 MiB. Heartbeats have a connection of their own, so one still
+    arrives.
+    """
     monkeypatch.setattr(connections, "BUFFER_BYTES", 1 << 20)
     dropped: list[Message] = []
     events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
@@ -68,7 +76,11 @@ async def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monk
 
 
 async def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader that reconnects late is deposed, although the outage was shorter than the election timeout."""
+    """Every connection is refused. The delay grows by an eighth each time, from 10 ms to at most 0.5 s.
+
+    So it stays below 0.13 s for the first 0.9 s. A leader that reconnects late would be deposed, although the outage
+    was shorter than the default election timeout of a second.
+    """
     delays: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -92,6 +104,7 @@ async def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch
 
 
 async def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first URL accepts the connection but never pings. After a few missed pings, the second URL must be tried."""
     monkeypatch.setattr(connections, "PING_SECONDS", 0.01)
 
     peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
