@@ -1,4 +1,9 @@
-"""Full garbage collections happen while the server is idle."""
+"""Full garbage collections happen while the server is idle.
+
+`check` takes the server for idle if `harness.calls` has not grown since the last check. `harness.old` is nonzero if
+objects have reached the oldest generation since the last full collection, and `harness.collected` counts those
+collections.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,7 @@ class CollectorHarness:
 
 
 def test_an_idle_server_collects_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first check collects. That leaves no new old objects, so the other four do nothing."""
     harness = CollectorHarness(monkeypatch)
     harness.old = 3
     for _ in range(5):
@@ -35,6 +41,7 @@ def test_an_idle_server_collects_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_busy_server_does_not_collect(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call arrives before each of five checks. The sixth check finds no new call, and collects."""
     harness = CollectorHarness(monkeypatch)
     harness.old = 3
     for _ in range(5):
@@ -47,6 +54,7 @@ def test_a_busy_server_does_not_collect(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_server_that_is_never_idle_collects_after_an_hour(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checks are just over half an hour apart, with a call before each. Only the second one is overdue."""
     harness = CollectorHarness(monkeypatch)
     for _ in range(3):
         harness.calls += 1

@@ -11,6 +11,11 @@ from coord.server.server import Server
 
 
 def test_short_calls_between_two_checks_count_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shell commands connect and disconnect between two checks, so no check sees a connection. Only the call count
+    grows.
+
+    The server calls `on_idle`, to ask whether it may stop, only 300 seconds after the last call.
+    """
     now = [0.0]
     calls = [0]
     asked = [0]

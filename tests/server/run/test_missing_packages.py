@@ -17,6 +17,7 @@ PEER = "--initial-advertise-peer-urls=http://127.0.0.1:1"
     ],
 )
 def test_the_error_names_the_missing_package(flags, message, tmp_path):
+    """The server is run with httpx2 and dnspython blocked: None in `sys.modules` makes their import fail."""
     program = "import sys; sys.modules.update(httpx2=None, dns=None); import coord.server.__main__ as m; exit(m.run())"
     urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"]
     command = [sys.executable, "-c", program, f"--data-dir={tmp_path}", *urls, *flags]
