@@ -1,4 +1,12 @@
-"""Work that takes several steps: scheduling, chaining and cancellation."""
+"""Work that takes several steps: scheduling, chaining and cancellation.
+
+A job is a generator that yields the cost of each step, or `WAIT`. The scheduler spends a budget of two `STEP`s in each
+iteration of the loop. Jobs in one lane run one after another, and lanes take turns. `start` queues a job; `run` begins
+it immediately if there is budget, and returns the result itself if it finishes.
+
+`work(name, taken)` is a job of two steps, unless other costs are given. It adds its name to `taken` at each step, and
+returns the name.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +35,10 @@ def work(name: str, taken: list[str], costs: Iterable[int] = (STEP, STEP)) -> St
 
 
 async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
+    """Of fifty reads of half a step each, four fit into the budget and return immediately. The rest are queued.
+
+    No iteration may exceed the budget by more than one step.
+    """
     scheduler = Scheduler(asyncio.get_running_loop())
     results: list[Any] = [scheduler.run(work("read", [], [STEP // 2])) for _ in range(50)]
     assert results[:4] == ["read"] * 4
@@ -50,15 +62,23 @@ async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
     scheduler.start(work("!", taken, [STEP] * 10), APPLY)
 
     assert [await job for job in jobs] == ["a", "b", "c"]
+
+    # While it has work, "!" takes four steps before each step of another lane. "b" begins only after "a" has ended.
     assert "".join(taken) == "!!!!w!!!!a!!cacbb"
+
+    # A job with this name raises at its end, and the error reaches whoever awaits it.
     with pytest.raises(Refused):
         await scheduler.start(work("refused", taken))
 
 
 async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
+    """One job is cancelled while it is queued, one is queued when the scheduler stops, and one comes later. None may
+    run.
+    """
     scheduler = Scheduler(asyncio.get_running_loop())
     taken = list[str]()
 
+    # `after` starts the job once `first` is resolved. Cancelling its result must reach that job.
     first: Pending[None] = Pending()
     cancelled = after(first, lambda: scheduler.start(work("cancelled", taken)))
     first.resolve(None)
@@ -76,6 +96,7 @@ async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
 
 
 def test_chained_work_does_not_start_after_a_failure() -> None:
+    """`Chained` calls its function once `first` has succeeded. If `first` fails, it fails too, without the call."""
     started: list[int] = []
     first: Pending[None] = Pending()
     chained = Chained(first, lambda: started.append(1))
@@ -87,4 +108,5 @@ def test_chained_work_does_not_start_after_a_failure() -> None:
 
 
 def test_work_without_a_predecessor_starts_immediately() -> None:
+    """`after(pending, work)` runs `work` once `pending` completes. With None, it returns the result directly."""
     assert after(None, lambda: "now") == "now"
