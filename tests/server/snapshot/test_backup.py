@@ -1,4 +1,9 @@
-"""Periodic backups of an in-process server."""
+"""Periodic backups of an in-process server.
+
+`site.server(interval)` is a server that saves a backup every so many seconds and keeps two, always in the same
+directories. `site.files()` lists the backups, which are named `<member>-<cluster>-<time>.db`. `site.save_one()` runs a
+server with an interval of an hour until it has a backup younger than that, and returns the files.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,9 @@ def site(tmp_path: Path) -> Iterator[BackupSetup]:
 
 
 def test_backups_are_rotated_and_can_be_restored(site: BackupSetup, tmp_path: Path) -> None:
+    """A server saves a backup every 20 ms until only those from after a put remain. The newest is private, and has the
+    key.
+    """
     [first] = site.save_one()
 
     # Backups of another member and of another cluster, which the rotation must leave alone.
@@ -98,6 +106,9 @@ def test_backups_are_rotated_and_can_be_restored(site: BackupSetup, tmp_path: Pa
 
 
 def test_a_restart_continues_the_schedule(site: BackupSetup) -> None:
+    """The second run finds the first run's backup, and saves none. Otherwise a crash loop would rotate out all good
+    ones.
+    """
     assert site.save_one() == site.save_one()
 
 
@@ -116,6 +127,10 @@ def full_disk(state: Any) -> Iterator[bytes]:
     ids=["full disk", "damaged file", "data disk nearly full"],
 )
 def test_a_failure_leaves_server_and_backups_alone(site: BackupSetup, module: Any, name: str, replacement: Any) -> None:
+    """Every new backup fails: writing it raises, it is damaged, or it would leave the data less than 256 MiB of disk.
+
+    The server must still accept writes, keep the earlier backup, and leave no partial file.
+    """
     saved = site.save_one()
 
     with pytest.MonkeyPatch.context() as patch:
@@ -128,6 +143,7 @@ def test_a_failure_leaves_server_and_backups_alone(site: BackupSetup, module: An
 
 
 def test_stopping_abandons_a_backup(site: BackupSetup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first backup never ends. The server must stop nevertheless, and remove the partial file."""
     writing = threading.Event()
 
     def endless(state: Any) -> Iterator[bytes]:
@@ -138,6 +154,8 @@ def test_stopping_abandons_a_backup(site: BackupSetup, monkeypatch: pytest.Monke
     monkeypatch.setattr(backups, "tree_parts", endless)
     with site.server(3600):
         assert writing.wait(20)
+
+        # The age is infinite until a backup has succeeded.
         assert site.metric("age_seconds") == float("inf")
     assert site.files() == []
 
@@ -148,6 +166,9 @@ def revision_of(path: Path) -> int:
 
 
 async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Path) -> None:
+    """A follower that cannot confirm that its data is current saves no scheduled backup, and no snapshot without
+    `stale`.
+    """
     file = tmp_path / "saved"
     options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms"]
     async with three_members(tmp_path, options=options) as (leader, follower, _):
@@ -173,6 +194,9 @@ async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_pat
 
 
 async def test_the_backups_of_a_removed_member_are_rotated_out(tmp_path: Path) -> None:
+    """Three members share a backup directory. The others must delete the files of a removed one, or they would stay
+    forever.
+    """
     options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms", "--backup-keep=2"]
     async with three_members(tmp_path, options=options) as (leader, _, other):
         removed = other.member.identity.member_id

@@ -1,4 +1,8 @@
-"""Snapshots in etcd's format, without servers. tests/e2e checks that etcd reads them."""
+"""Snapshots in etcd's format, without servers. tests/e2e checks that etcd reads them.
+
+A snapshot is a bbolt database followed by its SHA-256, which has 32 bytes. bbolt is a B+ tree of pages: two meta pages
+come first, branch pages point to other pages, and leaf pages hold the keys and values.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ def backend() -> MemoryBackend:
 
 
 def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -> None:
+    """The `backend` has 9,000 puts and one deletion, each in its own revision after revision 1, and a user."""
     file = tmp_path / "snapshot"
     file.write_bytes(snapshot_of(backend))
 
@@ -59,6 +64,7 @@ def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -
 
 
 def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
+    """A file with a changed byte, one without its hash, and an empty one are refused, and create no data directory."""
     file = tmp_path / "snapshot"
     config = ServerConfig(data_dir=str(tmp_path / "data"))
     saved = snapshot_of(MemoryBackend())
@@ -82,6 +88,11 @@ def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("first_page_damaged", [False, True])
 def test_a_value_cannot_imitate_a_meta_page(first_page_damaged: bool) -> None:
+    """A client stores a value that looks like meta pages with a very high transaction ID.
+
+    The reader must return it as a plain value. Even if the real first page is damaged, it must not take the imitation
+    for a meta page.
+    """
     # A value that consists of valid meta pages, aligned with the pages of the file.
     fields = bbolt._META_FIELDS.pack(bbolt._MAGIC, 2, bbolt.PAGE, 0, 2, 0, 0, 3, 1 << 60)
     meta = (bytes(16) + fields + bbolt._CHECKSUM.pack(bbolt._fnv64(fields))).ljust(1024, b"\0")
@@ -98,7 +109,10 @@ def test_a_value_cannot_imitate_a_meta_page(first_page_damaged: bool) -> None:
 
 
 def test_a_cycle_of_branches_is_refused() -> None:
+    """A crafted file has a branch page that points to itself. Reading it must fail instead of looping forever."""
     branch = bbolt._branch_page(2, [(b"", 2)] * 100)  # page 2, all of whose children are page 2
+
+    # Page 3 lists the buckets: "key" has its root at page 2.
     tree = branch + bbolt._leaf_page(3, [(b"key", bytes((2, *bytes(15))))], bbolt._BUCKET)
     with pytest.raises(bbolt.DamagedFile):
         list(bbolt.Database(bbolt.first_pages(len(tree)) + tree).scan(b"key"))
@@ -106,11 +120,16 @@ def test_a_cycle_of_branches_is_refused() -> None:
 
 @pytest.mark.parametrize("leaves", [1, 2, 100, 101, 102, 201])
 def test_no_branch_has_a_single_child(leaves: int) -> None:
-    """Otherwise bbolt would fail when the only child's last key is deleted."""
+    """Otherwise bbolt would fail when the only child's last key is deleted.
+
+    Each value of 3,000 bytes fills a leaf, so the rows try trees with that many leaves.
+    """
     pairs = [(b"%03d" % number, b"x" * 3000) for number in range(leaves)]
     pages = list(bbolt.tree_pages([(b"key", pairs)]))
 
     # Byte 8 of a page is 1 for a branch, and bytes 10 and 11 count its children.
     children = [int.from_bytes(page[10:12], "little") for page in pages if page[8] == 1]
+
+    # Every page but the root is the child of one branch.
     assert sum(children) == (leaves + len(children) - 1 if leaves > 1 else 0)
     assert 1 not in children

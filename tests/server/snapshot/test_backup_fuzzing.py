@@ -77,6 +77,10 @@ def read_all_keys(directory: Path) -> None:
 
 @pytest.mark.slow
 def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
+    """Each seed damages a valid snapshot. With the original hash, it must be refused.
+
+    With a matching hash, it is either refused and leaves no directory, or is restored and can be read in full.
+    """
     file = tmp_path / "snapshot"
     target = tmp_path / "new" / "data"
     config = ServerConfig(data_dir=str(target))
@@ -105,4 +109,6 @@ def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
             outcomes["restored"] += 1
 
     print(outcomes)
+
+    # Both outcomes must occur, or the mutations prove little.
     assert len(outcomes) == 2

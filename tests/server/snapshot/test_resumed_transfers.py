@@ -1,4 +1,9 @@
-"""Resuming interrupted snapshot transfers between members."""
+"""Resuming interrupted snapshot transfers between members.
+
+`sender` is a database with 80 keys at log index 9, term 2. `parts_of` splits it into numbered parts, which are tiny
+here and carry the name of their snapshot. `open_receiver` stores parts in `directory`, and flushes after every few. Its
+`add` returns True for the last part, and `request()` tells the sender how many parts it already has.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +80,9 @@ def received_records(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
 
 
 def test_a_transfer_can_continue_after_any_part(sender: LmdbBackend) -> None:
+    """Each part comes with the position at its end. Starting from any of these must yield exactly the
+    remaining parts.
+    """
     with sender.database_reader() as reader:
         parts = list(state_parts(reader, Position()))
         assert len(parts) > 5
@@ -116,6 +124,9 @@ def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: Lm
 
 
 def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directory: DataDir) -> None:
+    """Four parts of one snapshot have arrived, including the key "000". The next lacks that key, so it must not
+    survive.
+    """
     receiver = open_receiver(directory)
     for part in parts_of(sender, b"one")[:4]:
         receiver.add(part)
@@ -134,6 +145,9 @@ def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directo
 
 @pytest.mark.parametrize("defect", ["damaged", "doubled", "left out", "of another state"])
 def test_an_unexpected_part_is_refused(sender: LmdbBackend, directory: DataDir, defect: str) -> None:
+    """After the first part, the receiver gets a second with changed data, the first again, the third, or another
+    snapshot's.
+    """
     parts = parts_of(sender)
     receiver = open_receiver(directory)
     receiver.add(parts[0])
