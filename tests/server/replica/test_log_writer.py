@@ -12,6 +12,10 @@ from tests.support.faulty_files import LossyFiles
 
 
 async def test_a_new_commit_index_is_written_with_the_next_batch(tmp_path: Path) -> None:
+    """Two batches have entries, and two in between only raise the commit index, the last field of `HardState`.
+
+    There must be only two syncs, and commit index 2 must still survive a crash, because it went with the second.
+    """
     files = LossyFiles()
     metrics = Metrics()
     failures: list[BaseException] = []
