@@ -1,4 +1,10 @@
-"""The Windows substitute for Unix sockets rejects other users. It is plain TCP, so these tests run everywhere."""
+"""The Windows substitute for Unix sockets rejects other users. It is plain TCP, so these tests run everywhere.
+
+The server (`listening`) writes its port and two secrets of 32 bytes to a private file at `path`, and locks the file
+while it listens. A client sends the first secret, and sends its request only after it has received the second.
+`connect` is the client's side of this. `admit` accepts one connection, performs the server's side, and asserts that the
+client's process ID has arrived.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +62,7 @@ def test_a_client_that_can_read_the_file_is_admitted(listening, path, flavor):
 
 @pytest.mark.parametrize("sent", [b"", b"x" * 31, b"x" * 32])
 def test_a_client_without_the_secret_gets_nothing(listening, sent):
+    """A stranger connects to the port directly, and sends no secret, a short one or a wrong one."""
     with socket.create_connection(listening.getsockname()) as stranger:
         stranger.sendall(sent)
         stranger.shutdown(socket.SHUT_WR)
@@ -66,6 +73,9 @@ def test_a_client_without_the_secret_gets_nothing(listening, sent):
 
 @pytest.mark.parametrize("flavor", ["blocking", "asyncio"])
 def test_a_server_without_the_secret_gets_no_request(listening, path, flavor):
+    """The test accepts the connection itself, as an impostor on that port would. The client must hang up without a
+    request.
+    """
     with ThreadPoolExecutor() as threads:
         connected = threads.submit(connect, path, flavor)
 
@@ -79,6 +89,11 @@ def test_a_server_without_the_secret_gets_no_request(listening, path, flavor):
 
 
 def test_the_port_of_a_server_that_has_gone_is_not_contacted(listening, path):
+    """The server is gone, but its file remains, and another program has taken its port.
+
+    The file is no longer locked, so the client is refused immediately. If it contacted the port, it would time out
+    instead.
+    """
     address = listening.getsockname()
     listening.close()
     with socket.create_server(address), LoopbackSocket() as client:
@@ -88,6 +103,7 @@ def test_the_port_of_a_server_that_has_gone_is_not_contacted(listening, path):
 
 
 def test_a_file_that_other_users_can_access_is_not_trusted(listening, path, tmp_path):
+    """A copy of the socket's file has the right port and secrets, but everyone can read and write it."""
     assert files.is_private(Path(path))
 
     if sys.platform == "win32":
