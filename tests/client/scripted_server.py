@@ -147,7 +147,7 @@ class ScriptedServer:
     """Listens until `close`.
 
     Attributes:
-        answer: Called with each request's connection and stream. By default, no response is sent.
+        answer: Called with each request's connection and stream. By default, it responds with an empty message.
         sends_settings: If False, accept connections but send nothing.
         sends_goaway: If True, send GOAWAY along with the preface.
         answers_each_message: If True, respond to each message instead of waiting for the end of the request.

@@ -30,6 +30,7 @@ def test_a_timeout_names_the_unreachable_server(create: Callable[[coord.Client],
 
 
 def test_a_broken_barrier_names_the_reset_that_every_party_may_call(coord_client: coord.Client) -> None:
+    """The error advises `reset(error)`, and following that advice makes the barrier usable again."""
     barrier = coord_client.barrier("start", 1)
     barrier.abort()
 

@@ -1,4 +1,8 @@
-"""Call descriptors: method, message, retry safety and error classification."""
+"""Call descriptors: method, message, retry safety and error classification.
+
+A call is marked as a `write` if sending it twice could have a different effect than sending it once. The client does
+not retry such a call if it may have been applied. A call is `linearizable` if its response reflects all earlier writes.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ def test_calls_that_must_not_be_repeated(call: calls.Call[Any]) -> None:
 
 
 def test_maintenance_that_must_not_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The calls are recorded instead of sent. The first five are writes; `hash_kv` only reads."""
     sent: list[calls.Call[Any]] = []
 
     def run(call: calls.Call[Any], *_: object, **_options: object) -> Any:
@@ -86,6 +91,7 @@ def test_which_calls_are_linearizable(call: calls.Call[Any], linearizable: bool)
 
 
 def test_renewing_an_expired_lease_raises_lease_not_found() -> None:
+    """etcd reports an expired lease with a TTL of 0 instead of an error. `read` turns a response into the result."""
     call = calls.keep_alive(0x1F)
     assert call.read(call.method.response(ID=0x1F, TTL=5)).ttl == 5
     with pytest.raises(LeaseNotFound) as caught:
@@ -98,6 +104,10 @@ def test_renewing_an_expired_lease_raises_lease_not_found() -> None:
     ("call", "refusal"), [(calls.revoke(7), LeaseNotFound), (calls.compact(5, physical=False), Compacted)]
 )
 def test_some_refusals_prove_an_earlier_attempt(call: calls.Call[None], refusal: type[RequestRefused]) -> None:
+    """A repeated revocation or compaction is refused if the first attempt succeeded.
+
+    `raise_unless_done` then returns.
+    """
     # An earlier attempt without a response may have been applied, which explains the refusal.
     call.raise_unless_done(refusal("gone", attempts=2, unanswered=1))
 
@@ -111,11 +121,16 @@ def test_some_refusals_prove_an_earlier_attempt(call: calls.Call[None], refusal:
             call.raise_unless_done(final)
         assert caught.value is final
 
+    # For a put, the same refusal proves nothing.
     with pytest.raises(refusal):
         calls.put(ops.put("k")).raise_unless_done(refusal("gone", unanswered=1))
 
 
 def test_the_outcome_is_unknown_if_no_attempt_was_answered() -> None:
+    """`unanswered` counts the attempts that may have been applied.
+
+    Without any, or for a read, the error is unchanged.
+    """
     with pytest.raises(OutcomeUnknown) as caught:
         calls.revoke(7).raise_unless_done(CallTimeout("too late", unanswered=2, attempts=2))
     assert caught.value.facts["attempts"] == 2

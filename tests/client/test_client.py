@@ -1,4 +1,8 @@
-"""Client arguments."""
+"""Client arguments.
+
+`connection_settings(url, user, password, tls)` validates and combines a client's arguments. `Endpoint(address, True)`
+uses TLS. A client connects only on its first call, so the addresses need not exist.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,10 @@ def test_arguments_win_over_the_url() -> None:
 
 
 def test_the_variables_for_credentials_go_with_endpoints_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Credentials from the environment are used only if the endpoints come from there too, never for a URL given in
+    code.
+    """
+
     def settings(*url: str, **arguments: Any) -> tuple[Any, ...]:
         """Return whether a new client uses TLS, and its user, password and TLS settings."""
         with Client(*url, **arguments) as client:
@@ -48,10 +56,13 @@ def test_the_variables_for_credentials_go_with_endpoints_from_the_environment(mo
     assert settings("b:1") == (False, None, None, None)
 
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://a:1")
+
+    # With a separate password, the user's name is not split at its colon. That password is not used for another user.
     monkeypatch.setenv("ETCDCTL_PASSWORD", "other")
     assert settings() == settings(user="me:p:w") == (False, "me:p:w", "other", None)
     assert settings(user="you")[2] is None
 
+    # etcdctl's credentials are not sent to coord's endpoints.
     monkeypatch.setenv("COORD_ENDPOINTS", "b:1")
     assert settings() == (False, None, None, None)
 
@@ -126,6 +137,10 @@ def test_an_endpoint_by_name() -> None:
 
 
 def test_finding_the_leader_takes_one_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`leader` makes two requests and `move_leader` three. Each request gets what is left of the timeout of 5 s.
+
+    After two requests of 4 s nothing is left, so the third gets the minimum of a millisecond.
+    """
     instant = 100.0
     monkeypatch.setattr(clock, "now", lambda: instant)
     timeouts: list[Any] = []
@@ -145,6 +160,7 @@ def test_finding_the_leader_takes_one_timeout(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_leader_raises_if_there_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The responses are an empty list of members, and a status whose leader is 0, which means none."""
     responses = [(), ServerStatus(Header(member_id=1), "a:1", leader=0)]
     with Client("a:1") as client:
         monkeypatch.setattr(client._caller, "run", lambda *_: responses.pop(0))

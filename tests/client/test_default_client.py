@@ -1,4 +1,11 @@
-"""The default clients: which one is used, and where it connects."""
+"""The default clients: which one is used, and where it connects.
+
+Functions such as `coord.lock` use the default client. Threads share one, and each event loop has its own. Every test
+starts with an invalid COORD_ENDPOINTS, so a fallback to the environment raises.
+
+Each `connect("memory://")` starts a new, empty server in this process. `stored(key)` reads a key through the default
+client of the running loop.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +66,9 @@ async def stored(key: str) -> str | None:
 
 
 def test_configure_is_for_threads_and_event_loops() -> None:
+    """One `configure` gives the blocking client and the clients of two successive loops the same server
+    and namespace.
+    """
     coord.configure("memory://", namespace="shop/")
     coord.configure("memory://", namespace="shop/")  # as in a module that is loaded twice
 
@@ -73,6 +83,7 @@ def test_configure_is_for_threads_and_event_loops() -> None:
 
 
 def test_configure_never_leaves_something_on_another_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`configure` refuses a new address while a default client, of a loop or of the threads, is open on the old one."""
     monkeypatch.setenv("COORD_ENDPOINTS", "http://127.0.0.1:1")
 
     async def late() -> None:
@@ -98,6 +109,10 @@ def test_configure_refuses_an_invalid_url() -> None:
 
 
 def test_a_chosen_client_stays_the_default_until_its_block_is_left() -> None:
+    """Without `with`, the choice lasts, even if its result is garbage-collected.
+
+    A block overrides it only temporarily.
+    """
     with coord.connect("memory://") as first, coord.connect("memory://") as second:
         coord.use_as_default(first)
         gc.collect()
@@ -112,6 +127,8 @@ def test_a_chosen_client_stays_the_default_until_its_block_is_left() -> None:
 
 
 def test_a_chosen_client_of_asyncio_stays_the_default_and_other_loops_connect_alike() -> None:
+    """One loop chooses a client and ends. A later loop gets a client of its own, for the same server and namespace."""
+
     async def choose(client: coord.aio.Client) -> None:
         coord.aio.use_as_default(client)
         gc.collect()
@@ -146,6 +163,10 @@ def test_a_recipe_keeps_the_client_that_was_the_default_when_it_was_made() -> No
 
 
 def test_objects_may_be_created_before_the_settings_are_known() -> None:
+    """Both counters are created before `configure`.
+
+    Each binds to a default client on its first use, and then keeps it.
+    """
     early = coord.counter("visits")
 
     async def main() -> int:
@@ -171,6 +192,8 @@ def test_the_environment_gives_threads_and_loops_one_server_and_namespace(monkey
 
 
 def test_a_loop_that_outlives_a_choice_follows_the_next_one() -> None:
+    """One loop runs while two servers are chosen in turn. Its default client reads from the current one each time."""
+
     async def main() -> None:
         for value in "12":
             with coord.connect("memory://") as client, coord.use_as_default(client):
@@ -192,6 +215,7 @@ def test_configure_adds_to_earlier_settings_but_keeps_credentials_from_other_ser
 
 
 def test_the_environment_is_restored_after_a_choice() -> None:
+    """`use_as_default` exports the address and the namespace for child processes, but not the password."""
     before = dict(os.environ)
     with coord.connect("http://ann:secret@127.0.0.1:1", namespace="shop/") as client, coord.use_as_default(client):
         assert dict(os.environ) == before | {"COORD_ENDPOINTS": "http://127.0.0.1:1", "COORD_NAMESPACE": "shop/"}

@@ -1,4 +1,11 @@
-"""Detecting a cluster that was replaced or restored."""
+"""Detecting a cluster that was replaced or restored.
+
+`see_response(detector, revision)` shows the detector the header of a response: by default a linearizable one, from
+cluster 1 in term 2. It raises `ClusterReset` if the detector concludes that the history was lost (a "loss").
+
+`detector.mark` is (number of resets, latest revision, latest term). A response is compared with the mark from when its
+request was sent, which is the current one unless `sent` is given.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +41,8 @@ def test_a_lower_revision_is_reported_once() -> None:
     assert detector.mark == (1, 3, 2)
 
     see_response(detector, 3)
+
+    # Neither the same revision nor a later one raises again.
     see_response(detector, 4)
 
 
@@ -54,10 +63,12 @@ def test_another_cluster_id_is_a_reset() -> None:
     assert caught.value.cluster_id == 2
     assert caught.value.expected_cluster_id == 1
 
+    # Cluster 2 is now the expected one, so this does not raise.
     see_response(detector, 5, cluster=2)
 
 
 def test_serializable_responses_may_be_old() -> None:
+    """A serializable response may come from a member that lags. It neither raises nor changes the latest revision."""
     detector = ResetDetector()
     see_response(detector, 9)
 
@@ -70,6 +81,7 @@ def test_serializable_responses_may_be_old() -> None:
 
 
 def test_concurrent_responses_arrive_in_any_order() -> None:
+    """Three requests are sent at revision 5. A response at 6 may arrive after one at 9; only one below 5 is a reset."""
     detector = ResetDetector()
     see_response(detector, 5)
 
@@ -83,6 +95,7 @@ def test_concurrent_responses_arrive_in_any_order() -> None:
 
 
 def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
+    """Two requests are in flight when the cluster is replaced. Only the first response raises."""
     detector = ResetDetector()
     see_response(detector, 9)
     early = detector.mark
@@ -96,6 +109,7 @@ def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
 
 
 def test_many_threads_report_a_loss_once() -> None:
+    """Eight threads see the revision fall from 9 to 1 together. One of them raises, and the listener is called once."""
     detector = ResetDetector()
     see_response(detector, 9)
     early = detector.mark
@@ -121,6 +135,7 @@ def test_many_threads_report_a_loss_once() -> None:
 
 
 def test_listeners() -> None:
+    """`reset` is how a watch reports a loss. It notifies a listener until that is removed, which may be done twice."""
     detector = ResetDetector()
     reported: list[ClusterReset] = []
     remove_listener = detector.on_lost(reported.append)
@@ -128,6 +143,8 @@ def test_listeners() -> None:
 
     detector.reset(ClusterReset("a watch is ahead of its server"))
     assert [str(error) for error in reported] == ["a watch is ahead of its server"]
+
+    # The reset has discarded revision 9, so a lower one does not raise.
     see_response(detector, 1)
 
     remove_listener()

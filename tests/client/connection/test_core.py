@@ -1,4 +1,11 @@
-"""Failures during close, which responses count, and logging when none arrive. The connection tests cover the rest."""
+"""Failures during close, which responses count, and logging when none arrive. The connection tests cover the rest.
+
+`Core` is the state of a connection, without I/O. The tests begin a call on it and report a failure or a response. A
+call that is `pinned` asks one particular address, as `client.status(address)` does. ENDPOINT is a configured address.
+
+The `outage` fixture is a `Core` for a:1 and b:1 with a manual clock. Its `fail` makes one call whose connection is
+refused. An outage is logged once calls have failed for 3 s without any response.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +41,7 @@ def closing(*, write: bool) -> tuple[Core, Attempts]:
 
 @pytest.mark.parametrize(("write", "sent"), [(True, False), (False, True), (False, False)])
 def test_a_read_or_an_unsent_write_raises_closed_error_during_close(write: bool, sent: bool) -> None:
+    """The close cuts off a call in progress. Only a write that was sent, the missing row, may have been applied."""
     core, pending = closing(write=write)
     with pytest.raises(ClosedError):
         core.failed(pending, TransportError(CUT_OFF, sent=sent))
@@ -51,6 +59,8 @@ def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     """Regression: a health check with a wrong address caused the client to lose all its locks."""
     core = Core(Settings((ENDPOINT,)), None)
     simulate_response(core, 1, None)
+
+    # b:1 is not one of the client's endpoints, so it may well belong to another cluster.
     simulate_response(core, 2, Endpoint("b:1"))
     simulate_response(core, 1, ENDPOINT)
     assert core.reset_detector.mark[0] == 0  # the number of resets
@@ -64,6 +74,9 @@ def test_the_status_of_another_cluster_at_a_configured_endpoint_is_a_reset() -> 
 
 
 def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> None:
+    """The very first response is from cluster 2, at an address that is not configured. It must not become the expected
+    cluster, or the first response of the client's own cluster 1 would be a reset.
+    """
     core = Core(Settings((ENDPOINT,)), None)
     simulate_response(core, 2, Endpoint("b:1"))
     simulate_response(core, 1, None)
@@ -122,6 +135,8 @@ def test_an_outage_is_logged_once_and_its_end_once(outage: OutageLog) -> None:
 
     for _ in range(2):
         simulate_response(outage.core, 1, None)
+
+    # The outage has lasted 3 + 60 + 3600 + 60 seconds.
     assert outage.messages[1:] == ["a:1, b:1 is responding again after 3723 s"]
 
     outage.fail_for(60)
@@ -132,6 +147,7 @@ def test_an_outage_is_logged_once_and_its_end_once(outage: OutageLog) -> None:
 
 
 def test_an_outage_is_reported_once_for_all_connections_of_a_client(outage: OutageLog) -> None:
+    """The lease keeper has a connection of its own, which shares the client's monitor. Both fail for ten seconds."""
     keeper_core = Core(outage.core.settings, outage.core.reset_detector)
     for _ in range(10):
         outage.fail()
@@ -149,6 +165,7 @@ def test_rare_calls_that_all_fail_are_an_outage(outage: OutageLog) -> None:
 
 
 def test_a_member_that_is_unreachable_is_not_an_outage(outage: OutageLog) -> None:
+    """Calls keep failing, but never for 3 s without a response. Then only calls pinned to one member fail."""
     for _ in range(10):
         outage.fail_for(2)
         simulate_response(outage.core, 1, None)

@@ -1,4 +1,10 @@
-"""When a token must be fetched."""
+"""When a token must be fetched.
+
+`login.accepted(token, now, wall)` stores a new token, at `now` on the monotonic clock and `wall` on the wall clock.
+`login.needed(now)` returns whether a new token must be fetched. If not, it counts as a use of the current one.
+
+etcd's simple tokens, such as "abc.1", expire some time after their last use. A JWT expires at its `exp` claim.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +24,7 @@ def jwt(**claims: object) -> str:
 
 
 def test_a_simple_token_does_not_expire_while_it_is_used() -> None:
+    """The token is used 19 times, each a second before the idle limit, and is then left idle for the whole limit."""
     login = Login("me", "x")
     login.accepted("abc.1", 0.0, 1000.0)
     for number in range(1, 20):
@@ -31,6 +38,8 @@ def test_jwt_is_renewed_before_it_ends_however_much_it_is_used() -> None:
 
     # The token was issued at 1000 by the wall clock, so it lasts for 300 s.
     assert not login.needed(200.0)
+
+    # It is replaced when a tenth of that is left, at 270 s.
     assert not login.needed(269.0)
     assert login.needed(271.0)
 
@@ -43,6 +52,7 @@ def test_a_token_of_a_server_whose_clock_is_behind_is_used() -> None:
 
 
 def test_refusal_drops_the_token_that_was_used_and_no_newer_one() -> None:
+    """A call with the old token is refused after another call has logged in. `generation` identifies the token."""
     login = Login("me", "x")
     login.accepted("old.1", 0.0, 0.0)
     used = login.generation
@@ -98,4 +108,5 @@ def test_no_secret_in_repr() -> None:
     ],
 )
 def test_expiry_of_tokens(token: str, expires: float | None) -> None:
+    """Only a JWT with a numeric `exp` has an expiry. A simple token or a malformed JWT has none, and does not raise."""
     assert jwt_expiry(token) == expires

@@ -1,4 +1,12 @@
-"""Endpoint selection."""
+"""Endpoint selection.
+
+`Endpoints` chooses among A, B and C unless others are given. The numbers passed to it are the current time, in seconds.
+It keeps its `current` endpoint until that fails, so the tests clear `current` to force a new choice.
+
+A failed endpoint "rests": it is not chosen during a backoff. That starts at REST_FIRST (0.5 s) and doubles up to
+REST_LIMIT (1 s), and jitter shortens it by up to half. The set passed as `avoid` holds the endpoints that the current
+call has already tried.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +33,8 @@ def test_first_choice_is_random_and_stays() -> None:
         assert endpoints.current == first
 
     assert set(firsts) == {A, B, C}
+
+    # An even spread would give each endpoint 20 of the 60 clients.
     assert min(firsts.values()) > 8
 
 
@@ -73,6 +83,10 @@ def test_the_backoff_doubles_up_to_a_limit_and_a_success_resets_it() -> None:
 
 
 def test_after_a_long_outage_only_a_silent_one_rests_for_more_than_a_second() -> None:
+    """All three endpoints fail for a minute, until second 59. C has also stopped responding, so it rests for 5 s.
+
+    `others(A, now, avoid)` returns whether an endpoint besides A and the avoided one has finished its rest.
+    """
     endpoints = create_endpoints()
     for now in range(60):
         for endpoint in (A, B, C):
@@ -87,12 +101,14 @@ def test_after_a_long_outage_only_a_silent_one_rests_for_more_than_a_second() ->
 
 
 def test_the_only_other_member_is_tried_every_half_second() -> None:
+    """A call waits for the silent A, and asks four times per second for a `candidate` to replace it."""
     endpoints = create_endpoints(A, B)
     times = [step / 4 for step in range(8)]
     assert [now for now in times if endpoints.candidate(now, {A})] == [0, 0.5, 1, 1.5]
 
 
 def test_many_calls_that_fail_together_are_one_failure() -> None:
+    """Twenty calls fail at the same instant, as when a connection breaks. The backoff stays that of a first failure."""
     endpoints = create_endpoints(A, B)
     for _ in range(20):
         endpoints.failed(A, 0.0)
@@ -107,6 +123,10 @@ def test_a_single_endpoint_is_never_shut_out() -> None:
 
 
 def test_if_all_have_failed_the_earliest_backoff_is_chosen() -> None:
+    """A has failed five times, each at the end of its last backoff, and B only once.
+
+    B's backoff therefore ends first.
+    """
     endpoints = create_endpoints(A, B)
     for _ in range(5):
         endpoints.failed(A, endpoints._rests[A].until)

@@ -1,4 +1,7 @@
-"""Extra requests that a client sends to check the state of its connection."""
+"""Extra requests that a client sends to check the state of its connection.
+
+`coord_server.partition()` drops all traffic between the client and the server during its block.
+"""
 
 import pytest
 
@@ -8,6 +11,7 @@ from tests.support.waiting import until
 
 
 def test_health_recovers_without_traffic(coord_server, monkeypatch, api):
+    """One failed call makes the client unhealthy. The test makes no call after that, so only a probe can restore it."""
     monkeypatch.setattr(health, "SUSPENDED_SECONDS", 0)
     with api.connect(coord_server.url) as client:
         with coord_server.partition():
@@ -18,6 +22,7 @@ def test_health_recovers_without_traffic(coord_server, monkeypatch, api):
 
 
 def test_dropped_packets_during_a_short_wait_are_not_an_ordinary_timeout(coord_server, api):
+    """A wait without events normally raises `WaitTimeout`. With an unreachable server it must raise `CallTimeout`."""
     with api.connect(coord_server.url) as client:
         watch = api.run(client.watch("key").open())
         with coord_server.partition(), pytest.raises(coord.CallTimeout):

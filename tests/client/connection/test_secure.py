@@ -1,4 +1,8 @@
-"""TLS connections over real sockets, and the error messages for the usual mistakes."""
+"""TLS connections over real sockets, and the error messages for the usual mistakes.
+
+`ask(endpoint, tls, message)` sends one request and returns the response; its tests run with both transports.
+`authority` is a private CA. Its `issue(name)` returns the files of a new certificate and its key.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,10 @@ def serving(
 
 
 def test_calls(ask: Send, authority: Authority) -> None:
-    """Covers messages that span many records, and certificates passed as strings."""
+    """The server requires a client certificate, which is given as paths and as bytes.
+
+    Messages span many TLS records.
+    """
     from_files = authority.tls()
     assert isinstance(from_files.ca, Path)
     assert isinstance(from_files.cert, Path)
@@ -126,6 +133,10 @@ def test_a_server_without_tls(ask: Send) -> None:
 
 
 def test_a_server_that_closes_the_connection_as_a_plain_etcd_does(ask: Send) -> None:
+    """An etcd without TLS hangs up on a TLS handshake. So may a server that wants a certificate, so the error names
+    both.
+    """
+
     def close_after_greeting() -> None:
         connection, _ = listener.accept()
         with connection:
@@ -193,6 +204,8 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
 def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authority, tmp_path: Path) -> None:
     """Regression: the client kept presenting the old certificate, even after it had expired."""
     ca = tmp_path / "ca.pem"
+
+    # At first the client's CA file holds an unrelated authority. It is replaced while the pool is open.
     ca.write_bytes(Authority(tmp_path / "old").ca.read_bytes())
 
     with serving(authority.issue("server")) as server:
@@ -209,6 +222,7 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
 def test_regular_files_need_no_temporary_directory(
     authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """There is no place for temporary files. Certificates given as paths still load; only a key in bytes needs one."""
     (cert, key) = authority.issue("own")
     (_, other_key) = authority.issue("other")
     monkeypatch.delattr(os, "memfd_create", raising=False)

@@ -1,4 +1,16 @@
-"""Which checks and searches a slow call causes, in virtual time."""
+"""Which checks and searches a slow call causes, in virtual time.
+
+`member.call(seconds, writes=…)` runs the client's wait for a response that takes that long. Meanwhile the client sends
+"checks" to the member: a repeatable write asks about the leader, and a read sends health checks. `member.delay` is how
+long the member takes to respond to one, and `math.inf` is never. If a check stays unanswered, the client begins a
+"search" for another member, which finds none here.
+
+A call sends its first check after 0.25 s, and gives it 0.25 s. An overdue check stretches the interval to 2 s. If its
+response arrives late, the member counts as overloaded, and gets 1 s for later checks.
+
+`member.sent` lists the checks of the latest call as (kind, seconds waited), and `member.searches` lists the seconds
+waited at each search.
+"""
 
 from __future__ import annotations
 
@@ -97,6 +109,7 @@ def test_one_check_finds_a_silent_member_after_half_a_second(member: Member, wri
 
 @pytest.mark.parametrize("writes", [True, False])
 def test_a_check_without_a_response_counts_for_calls_of_the_other_kind(member: Member, writes: bool) -> None:
+    """The first call leaves a check unanswered. The second one, of the other kind, searches without sending its own."""
     member.delay = math.inf
     member.call(0.6, writes=writes, times_out=True)
 
@@ -114,6 +127,9 @@ def test_a_check_without_a_response_is_not_taken_for_overload(member: Member) ->
 
 @pytest.mark.parametrize("writes", [True, False])
 def test_a_late_response_spares_the_member_most_checks_of_both_kinds(member: Member, writes: bool) -> None:
+    """The first check is answered late, so the member counts as overloaded. Later calls check it only after waiting 2
+    s.
+    """
     member.delay = 0.7
     member.call(1.5, writes=True)
     assert member.sent == [("leader", 0.25)]
@@ -127,6 +143,7 @@ def test_a_late_response_spares_the_member_most_checks_of_both_kinds(member: Mem
 
 
 def test_an_overloaded_member_can_still_be_found_silent(member: Member) -> None:
+    """The member responds late, and then not at all. The second call checks after 2 s, and searches 1 s after that."""
     member.delay = 0.7
     member.call(1.5, writes=True)
 
@@ -136,6 +153,10 @@ def test_an_overloaded_member_can_still_be_found_silent(member: Member) -> None:
 
 
 def test_overload_is_forgotten_when_calls_are_no_longer_slow(member: Member) -> None:
+    """The member responds late.
+
+    After a second without slow calls, its silence is found within the usual 0.5 s again.
+    """
     member.delay = 0.7
     member.call(1.5, writes=True)
     member.now += 1

@@ -1,4 +1,12 @@
-"""When the checks of slow calls are sent, and which of their responses count."""
+"""When the checks of slow calls are sent, and which of their responses count.
+
+A check is an extra request that asks whether a slow member still works. `member.wait(seconds)` simulates calls that
+wait that long, and returns how long they had waited at each check. The member responds to checks immediately, or never
+if `member.response` is None.
+
+The interval between checks begins at STEP (0.25 s), and grows to 2 s while calls stay slow. It starts over after a
+second without a slow call.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +66,10 @@ def test_intervals_grow_to_two_seconds_however_many_calls_wait(member: Member, c
 
 
 def test_intervals_start_over_only_when_calls_are_no_longer_slow(member: Member) -> None:
+    """Twelve slow calls in a row grow the interval to 2 s, so the next one, of 1 s, sends no check.
+
+    Then comes a break.
+    """
     for _ in range(12):
         member.wait(1)
     assert member.wait(1) == []
@@ -69,12 +81,19 @@ def test_intervals_start_over_only_when_calls_are_no_longer_slow(member: Member)
 def test_a_check_without_a_response_delays_the_next_by_two_seconds(member: Member) -> None:
     member.response = None
     assert member.wait(5) == [0.25, 2.25, 4.25]
+
+    # It is now second 5. The last check, sent at 4.25, has been unanswered for 0.75 s, and says nothing about a wait
+    # that began after it.
     assert member.check.shows_silence(since=4, patience=0.75)
     assert not member.check.shows_silence(since=4, patience=1)
     assert not member.check.shows_silence(since=4.5, patience=0.25)
 
 
 def test_a_check_says_nothing_about_a_call_that_began_after_it(member: Member) -> None:
+    """A check is sent at 0.25 s, and answered later.
+
+    That counts for a call that began at 0, but not for one from 0.3.
+    """
     member.response = None
     member.wait(0.25)
     assert member.check.answer(since=0) is None

@@ -1,4 +1,11 @@
-"""Name lookup and connecting, in blocking code and asyncio."""
+"""Name lookup and connecting, in blocking code and asyncio.
+
+`dialled(address)` connects and returns the socket; its tests run with both transports. `port` listens on 127.0.0.1
+only, so 127.0.0.2 refuses connections. `names` replaces DNS with the records in `names.found`, and blocks the lookup of
+slow.test until `names.release` is set.
+
+`Address.look(box)` returns the resolved addresses, or None while the lookup is running. It wakes `box` at the end.
+"""
 
 from __future__ import annotations
 
@@ -120,6 +127,8 @@ def test_an_unknown_host_name(dialled: Dial) -> None:
     with pytest.raises(OSError, match="not known") as caught:
         dialled("none.test:1")
     assert reason(caught.value) == "Name or service not known"
+
+    # A label in a host name has at most 63 characters.
     with pytest.raises(OSError, match="not a valid host name"):
         dialled(f"{'x' * 70}.test:1")
 
@@ -140,6 +149,7 @@ def test_a_slow_lookup_is_shared(names: FakeResolver, monkeypatch: pytest.Monkey
     assert address.look(box) == [(socket.AF_INET, ("127.0.0.1", 1))]
     assert names.lookups == 1
 
+    # Once the result has expired, the name is looked up again.
     monkeypatch.setattr(dialing, "_LOOKUP_VALID_SECONDS", -1.0)
     assert resolve(address)
     assert names.lookups > 1
@@ -158,6 +168,7 @@ def test_a_lookup_without_a_thread(names: FakeResolver, monkeypatch: pytest.Monk
 
 @pytest.mark.usefixtures("names")
 def test_a_lookup_can_be_interrupted() -> None:
+    """The lookup blocks and the call has no deadline. Another thread aborts the connection, which ends the wait."""
     connection = PooledConnection(Exchange())
     threading.Timer(0.01, connection.abort).start()
     with pytest.raises(TransportError, match="closed"):

@@ -1,4 +1,13 @@
-"""The HTTP/2 client, tested against a third-party library that rejects any protocol violation."""
+"""The HTTP/2 client, tested against a third-party library that rejects any protocol violation.
+
+No sockets are used. `Server` passes bytes between `server.client`, the `Exchange` under test, and `server.h2`, the
+library's server side. `send_request()` starts a call and returns its stream ID, `answer(stream_id)` responds with
+b"answer", and `flush()` delivers whatever was queued on `server.h2`.
+
+`server.request` is the latest call. Its `answer` is None while it waits, and then the message or an error `Status`. A
+connection is `exhausted` if it can take no new calls. HTTP/2's flow control lets a client send 65,535 bytes until the
+server widens the "window", of which the connection and each stream have one.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +112,9 @@ def test_calls_one_after_the_other() -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 7, 9, 20])
 def test_a_response_can_arrive_in_pieces_of_any_size(size: int) -> None:
+    """A PING and a padded response are cut into pieces of `size` bytes. The client reads both, and acknowledges the
+    PING.
+    """
     server = Server()
     for answer in (b"", b"x" * 100):
         stream_id = server.send_request()
@@ -138,6 +150,9 @@ def test_a_long_request_is_sent_as_the_window_opens() -> None:
 
 
 def test_a_change_of_the_initial_window_applies_to_open_streams() -> None:
+    """The request is stuck at its stream's window. SETTINGS shrink that window and then widen it, which lets the rest
+    out.
+    """
     server = Server()
     stream_id = server.send_request(b"x" * 100_000)
 
@@ -150,6 +165,7 @@ def test_a_change_of_the_initial_window_applies_to_open_streams() -> None:
 
 
 def test_a_refusal_before_the_end_of_a_long_request() -> None:
+    """The server rejects a request while its rest waits for the window. The connection still serves the next call."""
     server = Server()
     stream_id = server.send_request(b"x" * 100_000)
 
@@ -164,6 +180,9 @@ def test_a_refusal_before_the_end_of_a_long_request() -> None:
 
 
 def test_long_responses_do_not_use_up_the_connection_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client is made to replenish the window after every 100,000 bytes, so no response may shrink it
+    by that much.
+    """
     monkeypatch.setattr(exchange, "_CONNECTION_CREDIT", 100_000)
     server = Server()
     for _ in range(5):
@@ -198,6 +217,7 @@ def test_long_responses_do_not_use_up_the_connection_window(monkeypatch: pytest.
     ],
 )
 def test_an_invalid_response_fails_only_its_call(body: bytes, last: list[tuple[str, str]], answer: Status) -> None:
+    """`last` is the trailers. The rows are an error status with escapes, and then malformed statuses and bodies."""
     server = Server()
     server.answer(server.send_request(), body, last)
     assert server.request.answer == answer
@@ -207,6 +227,7 @@ def test_an_invalid_response_fails_only_its_call(body: bytes, last: list[tuple[s
 
 
 def test_an_http_error_page_is_unavailable() -> None:
+    """A proxy responds with 502 instead of gRPC. The client fails the call and resets the stream, without the page."""
     server = Server()
     stream_id = server.send_request()
     server.h2.send_headers(stream_id, [(":status", "502"), ("content-type", "text/html")])
@@ -232,6 +253,7 @@ def test_an_informational_response_is_skipped() -> None:
     ],
 )
 def test_a_call_that_is_reset(code: int, meaning: int) -> None:
+    """An HTTP/2 error code becomes a gRPC status. Only REFUSED_STREAM promises that the request was not processed."""
     server = Server()
     server.h2.reset_stream(server.send_request(), code)
     server.flush()
@@ -241,6 +263,7 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     assert answer.code == meaning
     assert error_mapping.lookup(answer).maybe_applied == (code != frames.REFUSED_STREAM)
 
+    # The reset of an unknown stream is ignored.
     server.client.receive(frame(frames.RST_STREAM, 0, 99, frames.NUMBER.pack(code)))
     assert server.request.answer is answer
 
@@ -274,6 +297,8 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
 
 
 def test_open_streams_are_not_visited_when_other_calls_send() -> None:
+    """A call must not get slower with the number of idle streams. This one fails the test if any attribute is read."""
+
     class Untouchable(StreamCall):
         def __getattribute__(self, name: str) -> object:
             assert not must_not_be_touched, name
@@ -298,11 +323,15 @@ def test_small_window_updates_do_not_produce_small_frames() -> None:
     window_update = frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(100))
     while not requests[-1].sent:
         data = server.client.receive(window_update * 200)
+
+        # The 200 updates allow 20,000 bytes. They must be sent in at most four frames, whose headers take FRAME_BYTES
+        # each.
         assert len(data) <= 20_000 + 4 * frames.FRAME_BYTES
 
 
 @pytest.mark.parametrize("size", [1, 100_000])
 def test_a_cancelled_request_resets_its_stream(size: int) -> None:
+    """The request was sent completely, or is stuck at the window. A second cancellation sends nothing."""
     server = Server()
     stream_id = server.send_request(b"x" * size)
 
@@ -311,6 +340,7 @@ def test_a_cancelled_request_resets_its_stream(size: int) -> None:
     assert [event.stream_id for event in resets] == [stream_id]
     assert server.client.cancel(server.request) == b""
 
+    # Response headers (status 200) that crossed the cancellation do no harm to the next call.
     server.client.receive(frame(frames.HEADERS, END_HEADERS, stream_id, b"\x88"))
     server.answer(server.send_request())
     assert server.request.answer == b"answer"
@@ -330,12 +360,15 @@ def test_goaway_fails_only_the_requests_that_were_not_accepted() -> None:
 
     server = Server()
     server.send_request()
+
+    # GOAWAY names the last stream that the server has accepted. This time there is none.
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(0, frames.NO_ERROR)))
     assert server.request.answer == error_mapping.NOT_TAKEN
     assert not error_mapping.lookup(error_mapping.NOT_TAKEN).maybe_applied
 
 
 def test_long_headers_of_a_request() -> None:
+    """A frame holds 16,384 bytes, so the client must split this token over several."""
     server = Server()
     block = call_headers("here", "/service/Method", None, (("token", "t" * 40_000),))
     server.receive(server.client.start(UnaryCall(), block, b"question"))
@@ -359,6 +392,9 @@ def open_stream(server: Server) -> tuple[int, StreamCall]:
 
 
 def test_messages_on_a_stream() -> None:
+    """Messages in both directions stay whole and in order, however they are split into frames, until the trailers end
+    it.
+    """
     server = Server()
     stream_id, stream = open_stream(server)
 
@@ -400,9 +436,11 @@ def test_a_server_waits_for_a_reader_that_is_behind() -> None:
     long = framed(b"x" * (2 * STREAM_WINDOW))
     assert fill(long) == 0
 
+    # The server tries to send two windows of small messages, 10,005 bytes each with their prefix, and gets stuck.
     left = fill(framed(b"y" * 10_000) * (2 * STREAM_WINDOW // 10_005))
     assert left > STREAM_WINDOW // 2
 
+    # Reading them opens the window again.
     while stream.messages:
         stream.messages.popleft()
         server.receive(server.client.consumed(stream))
@@ -426,6 +464,9 @@ def receive_settings(client: Exchange[UnaryCall]) -> None:
     ],
 )
 def test_invalid_http2_is_a_protocol_error(data: bytes) -> None:
+    """The rows: HTTP/1.1, a PING before SETTINGS, a short WINDOW_UPDATE, a server push, more padding than data, headers
+    that cannot be decoded, and 96,000 bytes of headers that do not end (frame type 9 is CONTINUATION).
+    """
     client: Exchange[UnaryCall] = Exchange()
     client.start(UnaryCall(), REQUEST_HEADERS, b"")
     with pytest.raises(ProtocolError):
@@ -454,6 +495,10 @@ FRAMES = st.builds(
 
 @given(st.lists(FRAMES, max_size=8), st.binary(max_size=20))
 def test_random_frames_raise_only_protocol_errors(random_frames: list[bytes], rest: bytes) -> None:
+    """Up to two calls are open, one of them larger than the window.
+
+    Any exception but `ProtocolError` fails the test.
+    """
     client: Exchange[UnaryCall] = Exchange()
     receive_settings(client)
     for message in (b"x", b"y" * 70_000):
@@ -466,6 +511,7 @@ def test_random_frames_raise_only_protocol_errors(random_frames: list[bytes], re
 
 
 def test_the_connection_is_exhausted_when_stream_ids_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The highest stream ID is lowered to 5. A client uses odd IDs, so the third call takes the last one."""
     monkeypatch.setattr(frames, "ID_MASK", 5)
     client: Exchange[UnaryCall] = Exchange()
     for exhausted in (False, False, True):

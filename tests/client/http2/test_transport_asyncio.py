@@ -1,4 +1,14 @@
-"""The asyncio HTTP/2 transport."""
+"""The asyncio HTTP/2 transport.
+
+`server` is a scripted HTTP/2 server on a real socket. It responds to every request with an empty message, unless a test
+replaces `server.answer`. With `discards_input` it ignores all data, like a frozen process. With `sends_settings` off it
+never completes the HTTP/2 handshake. `server.connections` lists all that it has accepted, and a connection's `ended` is
+released when it closes.
+
+`pool` shares one connection among its calls, and its fixture checks that no task is left. `call(pool)` sends one
+request. An error's `sent` is False if the server cannot have processed the request, so that even a write may be
+retried.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +87,10 @@ async def test_a_connection_that_the_server_closed_is_replaced(server: ScriptedS
 async def test_a_server_that_accepts_connections_but_sends_no_settings(
     server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A call with a short timeout gives up first.
+
+    Calls with a long one, or none, fail at the timeout for connecting.
+    """
     server.sends_settings = False
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.3)
 
@@ -89,7 +103,9 @@ async def test_a_server_that_accepts_connections_but_sends_no_settings(
 
 
 async def test_a_slow_call_does_not_affect_a_concurrent_one(server: ScriptedServer, pool: AsyncPool) -> None:
-    """Other calls still get their responses, and the next call reuses the connection."""
+    """The server holds two calls, and one times out. The other still gets its response, on a connection that stays in
+    use.
+    """
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -116,7 +132,10 @@ async def test_a_slow_call_does_not_affect_a_concurrent_one(server: ScriptedServ
 
 
 async def test_a_call_continues_on_a_dropped_connection(server: ScriptedServer, pool: AsyncPool) -> None:
-    """The stream may finish, which closes the connection. Closing the pool also ends it."""
+    """`drop_idle` sends later calls to a new connection, so each of the two calls is left on a dropped one.
+
+    The first gets its response, after which its connection closes. The second fails when the pool is closed.
+    """
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -141,6 +160,7 @@ async def test_a_connection_that_was_idle_for_long_is_replaced(server: ScriptedS
     await call(pool)
     assert pool._connection is not None
 
+    # Pretend that the server was last heard from more than IDLE_SECONDS ago.
     pool._connection._heard -= dialing.IDLE_SECONDS + 1
     await call(pool)
     assert len(server.connections) == 2
@@ -162,13 +182,16 @@ async def test_a_connection_that_ends_before_the_call_that_waited_for_it(
     assert pool._connection is not None
     pool._connection.close("gone")
 
+    # Start a request on the closed connection, as a call does that was still waiting for it to open.
     with pytest.raises(TransportError) as caught:
         pool._connection.start(AsyncOpenCall(pool._connection, None), b"", b"")
     assert not caught.value.sent
 
 
 async def test_a_response_before_a_connection_that_broke(server: ScriptedServer, pool: AsyncPool) -> None:
-    """A later send failure must not discard the response."""
+    """The server responds and resets the connection. A write fails before the client has read the response, which
+    stays.
+    """
 
     def answer(connection: Connection, stream_id: int) -> None:
         connection.reply(stream_id, b"yes")
@@ -190,7 +213,10 @@ async def test_a_response_before_a_connection_that_broke(server: ScriptedServer,
 
 @pytest.mark.linux
 async def test_a_response_that_came_while_the_loop_was_blocked(server: ScriptedServer, pool: AsyncPool) -> None:
-    """The loop reads part of the data, then checks the clock."""
+    """The response arrives in time, but the blocked loop sees it only after the deadline. The call must not time out.
+
+    The response is so large that the loop reads only a part before it checks the clock.
+    """
     server.answer = lambda connection, stream_id: connection.reply(stream_id, b"x" * 4_000_000)
 
     await pool.connect(None)
@@ -211,6 +237,9 @@ async def test_a_garbage_collected_pool_closes_its_connection(server: ScriptedSe
 async def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(
     server: ScriptedServer, pool: AsyncPool
 ) -> None:
+    """The server never widens its flow-control window, so most of the megabyte is still in the client at
+    the timeout.
+    """
     await call(pool)
     server.discards_input = True
     with pytest.raises(TransportError) as caught:
@@ -221,6 +250,7 @@ async def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(
 async def test_a_slow_server_that_answers_pings_is_waited_for(
     server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """PINGs are due immediately, and the server acknowledges them. The call therefore lasts until its own deadline."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     server.answer = never_respond
 
@@ -231,6 +261,7 @@ async def test_a_slow_server_that_answers_pings_is_waited_for(
 async def test_a_server_that_ignores_pings_is_unavailable(
     server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The call has no deadline, so only the unacknowledged keepalive PING can end it."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
 
@@ -269,7 +300,10 @@ async def test_closing_the_pool_fails_calls_that_wait_for_a_connection(server: S
 
 @pytest.mark.parametrize("closed", [False, True])
 def test_a_loop_that_ends_first(server: ScriptedServer, closed: bool) -> None:
-    """This happens with a loop's default client. asyncio's own transports emit a warning in that case."""
+    """A pool outlives its loop, as a loop's default client does. Closing or collecting it still closes the socket.
+
+    asyncio's own transports would emit a warning in that case.
+    """
     pool = AsyncPool(server.endpoint)
     asyncio.run(call(pool))
     if closed:
@@ -282,6 +316,8 @@ def test_a_loop_that_ends_first(server: ScriptedServer, closed: bool) -> None:
 def test_a_refused_connection_is_unreached_and_logs_nothing(
     server: ScriptedServer, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The server listens on 127.0.0.1 only. The error says that no server was `reached`, and asyncio logs nothing."""
+
     async def main() -> None:
         async with checked_pool(server):  # for its check of leaked tasks
             pool = AsyncPool(Endpoint("127.0.0.2:" + server.address.rpartition(":")[2]))
@@ -296,7 +332,9 @@ def test_a_refused_connection_is_unreached_and_logs_nothing(
 
 @pytest.mark.linux
 async def test_a_call_that_is_cancelled_at_any_moment(server: ScriptedServer, pool: AsyncPool) -> None:
-    """The server is notified, the next call works, and no connecting task is leaked."""
+    """Calls are cancelled after 0 to 99 turns of the loop, some while connecting. The next call works, and none is
+    queued.
+    """
     for attempt in range(200):
         if attempt % 20 == 0:
             pool.drop_idle()

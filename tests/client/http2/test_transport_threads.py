@@ -1,4 +1,16 @@
-"""The blocking HTTP/2 transport: connection selection and call termination."""
+"""The blocking HTTP/2 transport: connection selection and call termination.
+
+`server` is a scripted HTTP/2 server on a real socket. It responds to every request with an empty message, unless a test
+replaces `server.answer`. With `discards_input` it ignores all data, like a frozen process. With `sends_settings` off it
+never completes the HTTP/2 handshake. `server.connections` lists all that it has accepted, and a connection's `ended` is
+released when it closes.
+
+`pool` lends each call a connection of its own, and keeps the unused ones in `_idle`. `call(pool)` sends one request. An
+error's `sent` is False if the server cannot have processed the request, so that even a write may be retried.
+
+`everywhere(code)` repeats its loop once for each instruction executed in that code. `interrupt.during(work, handler)`
+runs `work`, and calls `handler` at that instruction, as a signal would. It fails on an error or a deadlock.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +92,10 @@ class CallThread:
 
 
 def test_threads_have_connections_of_their_own(server: ScriptedServer, pool: Pool) -> None:
+    """The server holds the requests of two threads, which have come on two connections.
+
+    Closing those ends both calls.
+    """
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -105,6 +121,7 @@ def test_idle_connections_are_closed_and_not_reused(server: ScriptedServer, pool
     assert call(pool) == b""
     assert [*pool._idle] == [connections[4]]
 
+    # Once the last one is too old as well, the call opens a sixth.
     connections[4].used -= dialing.IDLE_SECONDS + 1
     assert call(pool) == b""
     assert len(server.connections) == 6
@@ -115,6 +132,8 @@ def test_a_connection_that_the_server_closed_is_replaced(server: ScriptedServer,
     call(pool)
     server.connections[0].end()
     (idle,) = pool._idle
+
+    # Wait up to 20 s until the close has reached the client's socket.
     assert idle.readable.poll(20_000)
     assert call(pool) == b""
     assert len(server.connections) == 2
@@ -123,6 +142,7 @@ def test_a_connection_that_the_server_closed_is_replaced(server: ScriptedServer,
 def test_a_server_that_accepts_connections_but_sends_no_settings(
     server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The call has no deadline, so only the timeout for connecting can end it."""
     monkeypatch.setattr(dialing, "CONNECT_SECONDS", 0.05)
     server.sends_settings = False
 
@@ -133,7 +153,11 @@ def test_a_server_that_accepts_connections_but_sends_no_settings(
 
 
 def test_requests_share_an_open_stream(server: ScriptedServer, pool: Pool) -> None:
-    """The stream stays open. If the server has restarted since, the next request opens a new one."""
+    """`call_on_stream` keeps its stream open for the next request, as lease renewals do.
+
+    The server responds with the number of requests on the connection, so b"1" shows a new one. That is needed after the
+    server has closed the old one, and with a new token. A request after a timeout works too.
+    """
     server.answers_each_message = True
     server.answer = lambda connection, stream_id: connection.send_message(stream_id, b"%d" % connection.requests)
 
@@ -188,6 +212,7 @@ def test_a_timeout_closes_the_connection(server: ScriptedServer, pool: Pool) -> 
 
 
 def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(server: ScriptedServer, pool: Pool) -> None:
+    """The server never widens its flow-control window, so most of the 16 MiB is still in the client at the timeout."""
     call(pool)
     server.discards_input = True
     with pytest.raises(TransportError) as caught:
@@ -206,13 +231,18 @@ def test_a_timeout_closes_no_other_connection(server: ScriptedServer, pool: Pool
         call(pool, seconds=0.05)
 
     server.answer = Connection.reply
+
+    # Four of the five connections are left, so this opens no new one.
     pool.connect(None)
     assert len(pool._idle) == 4
     assert len(server.connections) == 5
 
 
 def test_a_response_is_not_lost_with_the_connection(server: ScriptedServer, pool: Pool) -> None:
-    """The client's reply to a later PING may hit a closed connection."""
+    """The server follows each response with an invalid frame, which ends the connection. The call still succeeds.
+
+    In practice, the client's reply to a later PING may hit a closed connection.
+    """
 
     def answer(connection: Connection, stream_id: int) -> None:
         connection.reply(stream_id, b"yes")
@@ -257,6 +287,7 @@ def test_a_request_that_was_sent_completely_counts_as_sent(
     """Regression: the last send may be a PING reply that fails. The write was then applied three times."""
     send = PooledConnection.send
 
+    # The connection fails right after the last byte of the request has been sent.
     def send_then_fail(self: PooledConnection, data: bytes, until: float | None) -> None:
         send(self, data, until)
         if not self.exchange.calls or next(iter(self.exchange.calls.values())).sent:
@@ -283,6 +314,7 @@ def test_endless_pings_do_not_postpone_the_timeout(server: ScriptedServer, pool:
 def test_a_slow_server_that_answers_pings_is_waited_for(
     server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """PINGs are due immediately, and the server acknowledges them. The call therefore lasts until its own deadline."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     server.answer = never_respond
@@ -293,6 +325,7 @@ def test_a_slow_server_that_answers_pings_is_waited_for(
 def test_a_server_that_ignores_pings_is_unavailable(
     server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The call has no deadline, so only the unacknowledged keepalive PING can end it."""
     call(pool)
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.05)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
@@ -305,6 +338,10 @@ def test_a_server_that_ignores_pings_is_unavailable(
 
 
 def test_a_server_that_takes_no_more_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer never reads, so 16 MiB fill the socket's buffer.
+
+    The keepalive ends the send long before its deadline.
+    """
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.05)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 1000)
@@ -336,7 +373,7 @@ def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_call_during_another(server: ScriptedServer) -> None:
-    """A signal handler that uses the client."""
+    """A signal handler makes a call during another. Both succeed, and every open connection is back in the pool."""
     for interrupt in everywhere(transport_threads):
         pool = Pool(server.endpoint)
         interrupt.during(partial(call, pool), partial(call, pool))
@@ -349,6 +386,8 @@ def test_a_call_during_another(server: ScriptedServer) -> None:
 @pytest.mark.filterwarnings(r"ignore:unclosed .*laddr=\('0.0.0.0', 0\):ResourceWarning")
 @pytest.mark.slow
 def test_an_interrupt_anywhere_leaves_no_connection_open(server: ScriptedServer) -> None:
+    """Ctrl-C ends a call. Its connection is closed or back in the pool, never left on loan, and the next call works."""
+
     def interrupted() -> None:
         raise InterruptedByTest
 
@@ -368,6 +407,7 @@ def test_an_interrupt_anywhere_leaves_no_connection_open(server: ScriptedServer)
 
 @pytest.mark.slow
 def test_a_pool_that_is_closed_during_a_call(server: ScriptedServer) -> None:
+    """A signal handler closes the pool during a call. The call may fail, but no connection stays open."""
     for interrupt in everywhere(Pool, PooledConnection):
         pool = Pool(server.endpoint)
 
@@ -383,6 +423,10 @@ def test_a_pool_that_is_closed_during_a_call(server: ScriptedServer) -> None:
 
 
 def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: ScriptedServer, pool: Pool) -> None:
+    """A duplicate of the descriptor stands for the child's.
+
+    Merely closing the original would keep the connection open.
+    """
     server.answer = never_respond
     connection = pool._connect(None)
     duplicate = os.dup(connection._socket.fileno())
@@ -398,6 +442,8 @@ def test_a_child_that_is_forked_during_a_call(server: ScriptedServer, monkeypatc
     pool = Pool(server.endpoint)
     connection = pool._connect(None)
     duplicate = os.dup(connection._socket.fileno())  # stands in for the parent's descriptor
+
+    # From here on, coord believes that it runs in a forked child.
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
 
     connection.start(pool.headers(PATH, None, ()), b"")
@@ -406,6 +452,8 @@ def test_a_child_that_is_forked_during_a_call(server: ScriptedServer, monkeypatc
 
     connection.close()
     connection._socket.close()  # as the fork hook does
+
+    # This would raise if the child had shut the connection down.
     os.write(duplicate, connection.exchange.ping())
     os.close(duplicate)
 
