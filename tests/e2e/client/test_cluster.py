@@ -43,7 +43,10 @@ def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], api: Ap
 
 
 def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProcess], api: Api) -> None:
-    """Only serializable reads need no majority."""
+    """Two of three members are killed.
+
+    The survivor serves serializable reads, but no linearizable ones and no writes.
+    """
     with api.connect(endpoints(cluster[:1]), timeout=20) as client:
         api.run(client.put("minority", "x"))
 
@@ -61,4 +64,5 @@ def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProces
             for member in cluster:
                 member.wait_ready()
 
+        # The write of "y" may have been applied after all, and the test's run on the other API uses the same key.
         assert api.run(client.get("minority")).version in (1, 2, 3, 4)

@@ -20,6 +20,10 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 @pytest.mark.parametrize("api", APIS)
 def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
+    """WAITS has a blocking call for each kind of wait. `waiting_child` runs each in a process, and sends it SIGINT.
+
+    Each process must die of that signal, and leave no keys.
+    """
     with make_server("bundled") as server:
         server.start()
         with ExitStack() as others:

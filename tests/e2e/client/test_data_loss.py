@@ -69,6 +69,11 @@ LOOPS = (background_leader, leader_only, transitions, every, partitioner, queue)
 
 
 def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
+    """Each of LOOPS runs a recipe forever, and records the time whenever it becomes the owner or does its work.
+
+    The server restarts without its data. Every loop must work again, but only after one TTL, because until then an
+    earlier owner may still believe that it owns something.
+    """
     times: dict[str, list[float]] = {loop.__name__: [] for loop in LOOPS}
     stopping = threading.Event()
 
@@ -112,6 +117,9 @@ def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
 
 @pytest.mark.slow
 def test_a_lease_that_a_restart_renews_does_not_prove_its_holder_alive() -> None:
+    """`unique` gives way to a holder whose lease is being renewed, and waits for a dead one to expire. It must run
+    here.
+    """
     hold = (
         "import coord, sys, time\nwith coord.connect(sys.argv[1]).unique('sync', ttl=5): print('held'); time.sleep(60)"
     )

@@ -1,4 +1,12 @@
-"""The local server revokes the sessions of a process that has exited, and nothing else."""
+"""The local server revokes the sessions of a process that has exited, and nothing else.
+
+The local server is the one that coord starts on demand. It watches the process at the other end of its Unix socket, if
+that is the owner of a session (a lease that the client renews).
+
+`holder()` starts a process that acquires "lock", prints "held" and sleeps. Leaving its `with` block kills it. Its TTL
+is 600 s by default, so a lock that becomes free during a test was revoked, and has not expired. `exists(client,
+prefix)` returns whether such a key is left after the server has handled all exits so far.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +79,9 @@ def exists(client: coord.Client, prefix: str) -> bool:
 
 
 def test_a_killed_holder_loses_its_sessions_but_not_its_explicit_leases(client: coord.Client) -> None:
+    """The holder also writes one key on a lease from `lease.grant`, and one on a session. "ours" is this process's
+    lock.
+    """
     after = """
 client.put("explicit", "", lease=client.lease.grant(600).id)
 client.put("session", "", lease=client.session(500).lease)
@@ -104,6 +115,10 @@ def test_a_paused_holder_keeps_its_lock_until_the_ttl_ends(client: coord.Client)
     ids=["all connections are closed", "a forked child exits"],
 )
 def test_the_lock_stays_as_long_as_the_process(client: coord.Client, after: str) -> None:
+    """The holder replaces itself with `exec`, or its child opens a session and exits.
+
+    Neither is the holder's own exit.
+    """
     with holder(after=after) as process:
         process.wait_for("held")
         assert exists(client, "lock")
@@ -123,6 +138,10 @@ time.sleep(600)
 
 
 def test_nothing_is_watched_behind_a_relay(client: coord.Client, local: LocalServer) -> None:
+    """The holder connects through a proxy process.
+
+    The lock survives the death of either, because neither is watched.
+    """
     path = str(local.directory / "relay.sock")
     with python(RELAY, path, str(local.directory / "server.sock")) as relay:
         relay.wait_for("listening")
@@ -149,10 +168,16 @@ exits.identity = lambda pid: "/".join(parts)
 """
     with holder(before=before) as process:
         process.wait_for("held")
+
+    # The holder has been killed, but the server did not take it for the owner, so the lock stays.
     assert exists(client, "lock")
 
 
 def test_a_lease_that_reuses_the_id_of_a_session_is_not_revoked(client: coord.Client) -> None:
+    """The holder's lease is revoked, and a new one is granted under the same ID.
+
+    The holder's death must not end that.
+    """
     with holder() as process:
         process.wait_for("held")
 
@@ -180,6 +205,7 @@ while guard.remaining() <= left:
         process.wait_for("held")
         assert exists(client, "lock")
 
+    # The holder has been killed, and the new server has revoked its lease without waiting for the TTL.
     assert not exists(client, "lock")
 
 
@@ -194,6 +220,11 @@ with coord.lock(f"worker-{sys.argv[1]}"), coord.serving("orders"):
 
 
 def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.Client) -> None:
+    """Two workers listen on one port and share one instance key, which is on the first worker's lease.
+
+    When that worker is killed, its lock goes immediately. The instance key moves to the second worker's lease without
+    ever being deleted, as its unchanged `create_revision` shows.
+    """
     with python(WORKER, "0") as first:
         until(lambda: client.instances("orders"), "the registration")
         (instance,) = client.instances("orders")
@@ -213,6 +244,10 @@ def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.
 
 
 def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coord.Client) -> None:
+    """`coord lock` runs its command, which forks, under a supervisor process. The supervisor is killed.
+
+    The lock becomes free, and both processes of the command end.
+    """
     command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
     with subprocesses.coord("lock", "lock", "--", *command) as process:
         process.wait_for("running")
@@ -230,6 +265,11 @@ def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coor
 
 @pytest.mark.parametrize("supervisor_dies", [False, True])
 def test_the_lock_of_a_command_is_not_free_before_it_has_stopped(client: coord.Client, supervisor_dies: bool) -> None:
+    """`coord lock` runs its command, which forks, under a supervisor process that stops it if `coord lock` dies.
+
+    The lock becomes free only after the supervisor has done so. If the supervisor dies too, part of the command keeps
+    running, and the lock must stay.
+    """
     command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
     with subprocesses.coord("lock", "lock", "--ttl", "600", "--", *command) as process:
         process.wait_for("running")

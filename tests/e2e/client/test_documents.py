@@ -18,10 +18,15 @@ from tests.support.documents import DOCUMENTS, check_programs
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
 def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
+    """`check_programs` runs the page's programs, and compares their output with their `# ->` comments."""
     check_programs(path, [sys.executable, "-W", "error"], tmp_path)
 
 
 def test_the_last_program_of_the_tutorial_stops_cleanly(coord_client: coord.Client, tmp_path: Path) -> None:
+    """The tutorial's app.py registers itself, leads an election and follows a setting. SIGTERM removes its keys.
+
+    The `coord_client` fixture points the environment, and so the program, at the test's server.
+    """
     files = {title: text for _, title, text in tutorial.BLOCK.findall(tutorial.PAGE.read_text(encoding="utf-8"))}
     (tmp_path / "app.py").write_text(files["app.py"], encoding="utf-8")
     terminal = tutorial.Terminal(tmp_path, "app", dict(os.environ))
@@ -42,9 +47,11 @@ def test_the_last_program_of_the_tutorial_stops_cleanly(coord_client: coord.Clie
 
 
 def test_the_documentation_has_examples() -> None:
+    """If no pages were found, `test_the_examples_of_a_page_run` would check nothing."""
     assert len(DOCUMENTS) >= 8
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_examples_in_docstrings_run(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`check_examples` runs the `>>>` lines of one recipe's docstring, and compares what they print."""
     check_examples(name, EXAMPLES[name], monkeypatch)

@@ -1,4 +1,12 @@
-"""Clients that outlive a restore of etcd, which keeps the cluster ID and bumps the revision."""
+"""Clients that outlive a restore of etcd, which keeps the cluster ID and bumps the revision.
+
+`restore(etcd)` kills the server and replaces its data with the snapshot "backup". `back_up_while_held` saves that
+snapshot while the client holds every kind of lock, a leadership and the first of two jobs. It releases them, lets
+another client acquire the locks and the leadership, and returns that client's highest fencing token.
+
+The restore brings the released keys back, with their old tokens. `tokens(*recipes)` acquires recipes and returns their
+tokens, which must still be higher than any that was given out before.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +70,7 @@ def back_up_while_held(etcd: ServerProcess, client: coord.Client, ttl: float) ->
 
 
 def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> None:
+    """With a TTL of 120 s, the client's lease outlasts the restore. It must not take the restored keys for its own."""
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
         latest = back_up_while_held(etcd, client, ttl=120)
         stale = client.queue("jobs", ttl=120).take()
@@ -71,6 +80,7 @@ def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> Non
 
         assert min(tokens(*locks(client, 120))) > latest
 
+        # The job was taken after the snapshot, so it is available again, and its earlier claim is void.
         with coord.connect(etcd.endpoint) as other, other.queue("jobs").take() as job:
             assert job.id == stale.id
             with pytest.raises(LeaseLost):
@@ -85,6 +95,9 @@ def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> Non
 
 
 def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerProcess) -> None:
+    """The server stays down until the client has given up its lease. The restored keys then expire, and all is
+    available.
+    """
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
         latest = back_up_while_held(etcd, client, ttl=5)
         stale = client.queue("jobs", ttl=5).take()
@@ -101,6 +114,10 @@ def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerPr
 
 
 def test_a_restored_receipt_does_not_confirm_a_later_write(etcd: ServerProcess) -> None:
+    """A receipt is a key by which a client recognizes that its write was applied. The restore brings back an old one.
+
+    The next write must be applied nevertheless, so the counter and the queue go from the snapshot's 1 to 2 again.
+    """
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
         counter = client.counter("visits")
         queue = client.queue("jobs")

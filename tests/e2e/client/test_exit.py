@@ -1,4 +1,7 @@
-"""A process cleans up when it exits, and its own exit handlers can still use coord."""
+"""A process cleans up when it exits, and its own exit handlers can still use coord.
+
+Each test runs the program that is defined above it, in a new process.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ else:
 
 @pytest.mark.parametrize("where", ["main", "child"])
 def test_a_process_exits_without_output(where: str) -> None:
-    """Regression: each job failed with a traceback because the client was closed unexpectedly."""
+    """A periodic job and a leader are still running when the main process, or a multiprocessing child, exits.
+
+    Regression: each job failed with a traceback because the client was closed unexpectedly.
+    """
     environment = {**os.environ, "COORD_ENDPOINTS": "memory://"}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, where], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60
@@ -68,6 +74,10 @@ with lock:
 
 
 def test_exit_handlers_registered_after_the_import_run_before_ours(server: ServerProcess, prefix: bytes) -> None:
+    """The program's exit handler acquires a lock, prints True, and never releases it.
+
+    coord's later handler does that.
+    """
     environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
     command = [sys.executable, "-c", EXIT_HANDLER]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
@@ -98,6 +108,11 @@ print(worker.exitcode)
 
 
 def test_a_worker_with_a_thread_pool_finishes_its_work_and_exits(server: ServerProcess, prefix: bytes) -> None:
+    """A multiprocessing worker returns while it holds a lock and its thread pool still has a task.
+
+    The task prints the lock's state, and the parent then prints the worker's exit code. The lock is released at the
+    end.
+    """
     environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
     command = [sys.executable, "-c", WORKER_WITH_POOL]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
@@ -121,6 +136,7 @@ held.release()
 
 
 def test_a_loss_just_before_the_exit_is_logged(server: ServerProcess, prefix: bytes) -> None:
+    """The program deletes its own lock's key and exits. Logging takes 0.2 s here, and the exit must wait for it."""
     environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
     command = [sys.executable, "-c", LOSS_BEFORE_EXIT]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)

@@ -1,4 +1,7 @@
-"""`FaultyServer`, which simulates failures, and the pytest fixtures."""
+"""`FaultyServer`, which simulates failures, and the pytest fixtures.
+
+`client` reaches `server` through a proxy that injects the faults, and `server.direct` is a client that bypasses it.
+"""
 
 from __future__ import annotations
 
@@ -157,6 +160,11 @@ def test_close_deletes_all_files_and_threads() -> None:
 
 
 def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An inner pytest run checks that `coord_server` redirects the default clients, for the duration of one test.
+
+    Its two module-level counters, blocking and asyncio, share a name. `visit()` increments both, so it returns (1, 2)
+    on an empty server. The last test gets (3, 4), because it is back on the server of the first.
+    """
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("COORD_ENDPOINTS", "memory://")
     pytester.makepyfile(
@@ -199,6 +207,9 @@ def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, m
 
 
 def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An inner pytest run uses `coord_client` and `coord_server`. Each test gets an empty server, and no client is
+    left.
+    """
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # a checkout that is not installed has no entry point
     pytester.makepyfile(
         """

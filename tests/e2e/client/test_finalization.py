@@ -1,4 +1,7 @@
-"""Finalizers that run while the interpreter is torn down, after the exit handlers."""
+"""Finalizers that run while the interpreter is torn down, after the exit handlers.
+
+`run(program)` runs a program in a new process, and fails unless that exits with 0 in time.
+"""
 
 from __future__ import annotations
 
@@ -47,8 +50,10 @@ def run(program: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_call_that_logs_an_outage_does_not_block_the_exit() -> None:
+    """A `__del__` calls an unreachable server during teardown, which is the first time that the outage is logged."""
     assert "no response from" in run(CALL_IN_AN_OUTAGE).stderr
 
 
 def test_a_waker_is_finalized_silently() -> None:
+    """A `Waker`, which owns a file descriptor, is finalized after the globals of its module were cleared."""
     assert run(WAKER_OUTLIVES_ITS_MODULE).stderr == ""

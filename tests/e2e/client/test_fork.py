@@ -1,4 +1,10 @@
-"""Clients in forked children. Each test forks a real process while a client is in use."""
+"""Clients in forked children. Each test forks a real process while a client is in use.
+
+`run(server, program)` runs the program in a new process, with the server's URL in `endpoint`, and fails unless it exits
+with 0. The assertions are in the program. There, `forked(work)` calls `work` in a forked child, and `check(child)`
+asserts that this raised nothing. A process that hangs is ended by an alarm, so a loop that waits for a value is an
+assertion too.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +119,7 @@ with Client(endpoint) as client:
 
 
 def test_child_of_a_child(forked_server: ServerProcess) -> None:
+    """Three generations use one inherited client. It still works in the child after the grandchild has exited."""
     run(
         forked_server,
         """
@@ -236,6 +243,7 @@ with coord.connect(endpoint) as client, client.register("followed", "here"), cli
 
 
 def test_a_child_gets_the_changes_from_before_its_first_use(forked_server: ServerProcess) -> None:
+    """The child writes a key before it first reads the inherited configuration. `on_change` must still report that."""
     run(
         forked_server,
         """
@@ -256,6 +264,9 @@ with coord.connect(endpoint) as client, client.config("missed-config/", on_chang
 
 
 def test_a_child_keeps_the_values_of_its_parent_until_there_are_others(forked_server: ServerProcess) -> None:
+    """The stored value is invalid at the fork. The child has the parent's last valid value and the error, not the
+    default.
+    """
     run(
         forked_server,
         """
@@ -283,6 +294,7 @@ with coord.connect(endpoint) as client, client.config("kept-config/", Settings) 
 
 
 def test_a_fork_waits_for_a_validation_in_the_background(forked_server: ServerProcess) -> None:
+    """A background thread holds a lock while it validates new settings. A child forked then would inherit it locked."""
     run(
         forked_server,
         """
@@ -316,6 +328,7 @@ with coord.connect(endpoint) as client, client.config("validated-config/", Setti
 
 
 def test_a_child_reads_the_configuration_of_its_parent_without_a_server() -> None:
+    """The server is killed before the fork. The child gets the inherited values, marked as stale."""
     with make_server("bundled") as server:
         server.start()
         run(
@@ -380,7 +393,10 @@ with coord.lock("default") as held:
 
 
 def test_children_of_a_process_that_watches(forked_server: ServerProcess) -> None:
-    """The parent's threads constantly wait on sockets and hold locks."""
+    """The parent's threads constantly wait on sockets and hold locks.
+
+    Forty children in turn must work without hanging.
+    """
     run(
         forked_server,
         """
@@ -426,7 +442,10 @@ client.close()
 
 @pytest.mark.parametrize("url", ["memory://", "embedded://{}"])
 def test_a_server_in_this_process_stays_in_the_parent(forked_server: ServerProcess, url: str, tmp_path: Path) -> None:
-    """The child can reach the socket, but each response to the child would break the parent's connection."""
+    """Every use of the inherited client raises `ForkedError` in the child, and the parent's server is unaffected.
+
+    The child can reach the socket, but each response to the child would break the parent's connection.
+    """
     run(
         forked_server,
         f"url = {url.format(tmp_path)!r}"
@@ -471,7 +490,11 @@ with coord.connect(url) as client:
 
 
 def test_a_child_that_closes_all_descriptors_keeps_its_files_intact(forked_server: ServerProcess) -> None:
-    """Daemons do this. coord's descriptor numbers are then reused for the application's files."""
+    """A daemon closes all descriptors, and its own files then reuse their numbers. coord must not write to or close
+    them.
+
+    The child begins without any of coord's descriptors, and its 40 new files must stay open and empty.
+    """
     run(
         forked_server,
         """
@@ -510,6 +533,7 @@ held.check()
 
 
 def test_a_fork_hook_registered_after_the_import_runs_after_ours(forked_server: ServerProcess) -> None:
+    """The child exits inside the application's hook, with 0 only if coord's hook has already closed its descriptors."""
     program = """
 import os, sys
 import coord

@@ -1,4 +1,7 @@
-"""A forked or spawned child owns none of its parent's locks, and the parent keeps them all."""
+"""A forked or spawned child owns none of its parent's locks, and the parent keeps them all.
+
+Each test runs a program in a new process. Most of the programs are constants above their tests.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,9 @@ def shared_server() -> Iterator[ServerProcess]:
 def test_a_child_inherits_nothing_and_the_parent_keeps_everything(
     shared_server: ServerProcess, method: str, api: str
 ) -> None:
+    """The program holds every recipe and starts a child, which checks that it holds none. It prints "intact" if it
+    still does.
+    """
     arguments = ["-W", "ignore::DeprecationWarning", "-m", "tests.e2e.support.forking", method, api]
     result = subprocess.run(
         [sys.executable, *arguments, shared_server.endpoint, f"{method}-{api}/"],
@@ -78,6 +84,10 @@ print([thread.name for thread in threading.enumerate() if thread.name.startswith
 
 
 def test_two_event_loops_in_one_process_hold_everything(shared_server: ServerProcess) -> None:
+    """Two threads each run a loop with its own client, and hold every recipe at the same time, in separate namespaces.
+
+    The program releases them, and prints the names of coord's remaining threads.
+    """
     result = subprocess.run(
         [sys.executable, "-c", TWO_LOOPS, shared_server.endpoint],
         cwd=ROOT,
@@ -117,7 +127,10 @@ print(held.state.name, coord.lock("unhooked/parent").locked())
 @pytest.mark.linux
 @pytest.mark.parametrize("close_below", ["3", "256"], ids=["worker", "daemon"])
 def test_a_fork_that_runs_no_hooks_is_detected(close_below: str) -> None:
-    """uWSGI forks from C."""
+    """The program holds a lock and forks from C, as uWSGI does, so Python's fork hooks do not run.
+
+    The child closes the descriptors from 3 up to `close_below`: none as a worker, and all of coord's as a daemon.
+    """
     # The child leaves its leases behind, which would fail a test that runs later on the shared server.
     with make_server("bundled") as server:
         command = [sys.executable, "-c", FORK_WITHOUT_HOOKS, server.start().endpoint, close_below]
@@ -192,6 +205,10 @@ print(os.wait()[1])
 
 @pytest.mark.linux
 def test_a_child_can_log_if_it_was_forked_while_an_election_was_being_logged() -> None:
+    """The program forks while a background thread logs the first of two elections, and holds a lock for that.
+
+    The child wins a third election. It would hang if it had inherited that lock, and must not log the parent's again.
+    """
     output = subprocess.check_output([sys.executable, "-c", FORK_WHILE_LOGGING], text=True, timeout=90)
 
     # The three elections have been logged, and the child's exit status is 0.

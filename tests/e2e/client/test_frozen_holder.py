@@ -33,6 +33,10 @@ with coord.connect(url) as client:
 
 
 def test_a_holder_that_wakes_up_too_late_writes_nothing(server: ServerProcess, prefix: bytes) -> None:
+    """On waking up, the holder tries to write "old" twice. Its own client refuses `held.put` ("refused here").
+
+    It then sends a transaction with the lock's condition, which the server rejects ("done there: False").
+    """
     name = prefix.decode() + "stock"
     with Subprocess(sys.executable, "-c", HOLDER, server.endpoint, name, pipe_stdin=True) as holder:
         holder.wait_for("held")

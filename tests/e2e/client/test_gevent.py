@@ -84,6 +84,11 @@ def shared() -> Iterator[ServerProcess]:
 
 @pytest.mark.parametrize("begin", [PATCHED_FIRST, PATCHED_IN_A_CHILD], ids=["patched first", "patched in a child"])
 def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin: str) -> None:
+    """Three greenlets take turns with a lock, a fourth waits on a watch, and a session is renewed.
+
+    Each holder waits for 500 ticks of yet another greenlet, so a wait that blocked the thread would make the program
+    time out. It prints who had a turn, and the value that the watch saw.
+    """
     limit = "import faulthandler\nfaulthandler.dump_traceback_later(60, exit=True)\n"
 
     done = subprocess.run(

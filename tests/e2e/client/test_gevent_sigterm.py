@@ -64,6 +64,10 @@ def main():
     ids=["after serving", "in another thread", "in the main thread", "in a greenlet"],
 )
 def test_sigterm_raises_system_exit_in_the_main_thread(server: ServerProcess, definition: str) -> None:
+    """The program calls `exit_on_sigterm`, and then the `main` of `definition`. It prints the code of the `SystemExit`.
+
+    143 is 128 + SIGTERM.
+    """
     command = [sys.executable, "-c", PROGRAM.format(definition=definition), server.endpoint]
 
     done = subprocess.run(command, cwd=ROOT, timeout=90, capture_output=True, text=True, check=False)

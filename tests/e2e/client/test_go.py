@@ -1,6 +1,10 @@
 """Locks and elections interoperate with Go's clientv3/concurrency on every server.
 
 coord also discovers instances registered with clientv3/naming, and Go's gRPC resolves those registered by coord.
+
+`peer(mode, name)` starts a Go program that uses etcd's own client. In the modes "mutex" and "election" it prints "have
+KEY REVISION" once it is the owner. "observe" prints each leader, "resolve" prints the addresses of a service, and
+"serve" registers one. Sending it the line "go" makes it release what it holds.
 """
 
 from __future__ import annotations
@@ -88,6 +92,7 @@ def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -
 def test_go_and_python_lose_no_increment_under_one_lock(
     client: coord.Client, peer: Peer, server: ServerProcess, name: str
 ) -> None:
+    """Two Go and two Python processes each read and increment a counter ROUNDS times, protected only by the lock."""
     processes = [peer("mutex", name, str(ROUNDS)) for _ in range(2)]
 
     with ExitStack() as stack:
@@ -164,6 +169,8 @@ def test_we_find_what_go_registers(client: coord.Client, peer: Peer, name: str) 
         instance = view.pick(timeout=30)
         assert instance.address == "10.0.0.9:80"
         assert instance.id == "10.0.0.9:80"
+
+        # The Go program registers this metadata.
         assert instance.metadata == {"zone": "a<b", "weight": "3"}
         assert client.instances(name, layout="go") == (instance,)
 

@@ -72,6 +72,11 @@ def leases_of_workers(port: int, number: int) -> dict[int, int]:
 
 
 def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path: Path) -> None:
+    """The master registers "web" and holds the lock "master" before it forks. Each request acquires a lock in a worker.
+
+    `leases_of_workers` collects the leases of those locks by process ID. It also asserts that the master's lock and
+    registration raise in a worker.
+    """
     (tmp_path / "web.py").write_text(APPLICATION)
     with make_server("bundled") as server:
         server.start()

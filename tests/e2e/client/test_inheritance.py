@@ -43,4 +43,10 @@ def protected() -> Iterator[str]:
 def test_no_child_gets_its_parents_lock(
     protected: str, on_import: str, in_main: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A program chooses its server, on import or in its main block, and holds a lock. Its children try to acquire it.
+
+    `expected` has the outcome of a "spawn" child, a "forkserver" child and, if there is a third word, a separate Python
+    program. A child that ended up on another server would print "acquired". A password reaches only multiprocessing's
+    children, and only if it can be pickled or is set on import.
+    """
     check_children(protected, on_import, in_main, expected, tmp_path=tmp_path, monkeypatch=monkeypatch)

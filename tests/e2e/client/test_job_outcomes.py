@@ -39,6 +39,11 @@ with coord.connect(sys.argv[1], namespace=sys.argv[2]) as client:
 
 @pytest.mark.parametrize("server_name", SERVERS)
 def test_producers_workers_and_purges_of_the_previous_release(server_name: str, prefix: bytes, tmp_path: Path) -> None:
+    """A process with coord 1.2, which has no `wait`, puts a job, purges another queue, and runs a worker.
+
+    Its handler blocks on the job "hung" until that is lost, and then prints True. This release must be able to cancel
+    that job, and to learn the outcome of all four.
+    """
     extract(RELEASES["1.2.0"], tmp_path)
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
 
@@ -69,6 +74,9 @@ def test_producers_workers_and_purges_of_the_previous_release(server_name: str, 
 
 @pytest.mark.parametrize("server_name", SERVERS)
 def test_a_wait_survives_a_change_of_leader(server_name: str) -> None:
+    """Two threads wait for jobs when the cluster's leader is killed. One job is then completed, and the other
+    cancelled.
+    """
     with running_cluster(server_name) as members:
         leader = leader_of(members)
         with coord.connect([member.endpoint for member in members], timeout=PATIENCE) as client:
@@ -76,6 +84,8 @@ def test_a_wait_survives_a_change_of_leader(server_name: str) -> None:
             done, cancelled = mail.put_many(["done", "cancelled"])
             waiting_for_done = in_thread(lambda: mail.wait(done))
             waiting_for_cancelled = in_thread(lambda: mail.wait(cancelled))
+
+            # Each wait has two watches.
             until(lambda: len(client._backend._hub._inboxes) >= 4, "both jobs are watched")
 
             leader.kill()

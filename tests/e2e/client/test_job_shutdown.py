@@ -70,6 +70,11 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
 def test_shutdown_waits_for_the_run_in_progress(coord_server, coord_client, ending):
+    """The program starts a job, and shuts down in one of the ENDINGS while that is running.
+
+    The job goes on for another 0.5 s, far longer than background tasks get to stop, and then prints the state of its
+    leadership. The lease is revoked afterwards.
+    """
     command = [sys.executable, "-c", PROGRAM + ending, coord_server.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
 
@@ -112,6 +117,10 @@ asyncio.run(main())
     ("program", "code", "output"), [(WAITING_JOB, 0, "seen\n"), (TERMINATED_VIEW, 143, "")], ids=["watch", "sigterm"]
 )
 def test_a_process_ends_in_order_and_without_warnings(coord_server, program, code, output):
+    """In "watch", the exit is already waiting for a queue's handler when that writes a key and reads it from its watch.
+
+    In "sigterm", an asyncio program is terminated with a configuration and a view open, and exits with 128 + SIGTERM.
+    """
     command = [sys.executable, "-c", program, coord_server.url]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
 

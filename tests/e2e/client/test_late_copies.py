@@ -281,6 +281,11 @@ def test_a_write_that_was_given_up_takes_effect_once(
     report: str,
     applied: str,
 ) -> None:
+    """The relay withholds one write and reports no leader or a new term, so that the client gives it up and retries.
+
+    The withheld copy is applied either "first", before the retry, or "late", among the following requests. The
+    assertions are in `scenario`, which checks that its recipe ends up as if each write had been applied once.
+    """
     # The client notices the change of leader sooner.
     for module in ("connection.failover", "_blocking.connection.failover", "http2.dialing"):
         monkeypatch.setattr(f"coord._client.{module}.CHECK_SECONDS", 0.03)

@@ -1,4 +1,12 @@
-"""The local server: on-demand startup, sharing between processes, idle shutdown and errors."""
+"""The local server: on-demand startup, sharing between processes, idle shutdown and errors.
+
+A client without an address starts the local server, which all of a user's processes share. The `local` fixture gives it
+a directory of the test's own, and `local.ensure()` starts it. Its process ID and host are in server.json.
+
+Three programs run as processes. PUT writes a key. HOLD prints "fence" once it has a lock with a TTL of 10 s, and then
+checks the lock and prints a line every 0.05 s. TAKE poses as a server: it locks the directory, writes server.json, and
+prints "taken".
+"""
 
 from __future__ import annotations
 
@@ -108,6 +116,10 @@ def servers_of(server: LocalServer) -> list[int]:
 def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
     local: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The server stops after 0.2 s without clients.
+
+    Each new client must find all earlier keys, and at most one server.
+    """
     monkeypatch.setenv("COORD_LOCAL_IDLE", "0.2")
     rng = random.Random(7)
     pids = set()
@@ -135,6 +147,7 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
 
         lines_before = len(holder.stdout.lines)
         # Eleven seconds is longer than the TTL. Half of that was too short for startup on a busy machine.
+        # 220 lines of the holder take eleven seconds.
         until(lambda: len(holder.stdout.lines) > lines_before + 220, "the holder goes on", seconds=60)
         assert holder.running, holder.text
 
@@ -170,6 +183,9 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a lock that cannot be deleted")
 @pytest.mark.slow
 def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer) -> None:
+    """Deleting the directory makes the second client start an empty server. That must not grant the lock while the
+    first holder's lease may still be valid.
+    """
     with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
         held = first.lock("stock", ttl=6).acquire()
         valid_until = time.monotonic() + held.remaining()
@@ -205,6 +221,10 @@ def test_stop_keeps_the_data(local: LocalServer) -> None:
 
 @pytest.mark.parametrize("allowed", ["", "True"])
 def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, local: LocalServer) -> None:
+    """`allowed` is the value of COORD_LOCAL.
+
+    If it is empty, two connections cause one warning, at the caller's line.
+    """
     # The program believes that it is not in a container, and connects twice in its line 4.
     code = "import coord._client.local_server as module; module._container = str\nimport coord\nfor _ in range(2):\n"
     code += "    with coord.connect_as_default() as client: client.get('a', timeout=25)\n"
@@ -218,6 +238,7 @@ def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, lo
     "setting", ["COORD_LOCAL=0", "COORD_LOCAL=false", "COORD_ENDPOINTS=", "KUBERNETES_SERVICE_HOST=x", "container=x"]
 )
 def test_it_is_refused_where_it_would_be_a_mistake(setting: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The local server is forbidden, an address was meant to be set, or the process runs in a container."""
     for name in ("COORD_LOCAL", "COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
     name, _, value = setting.partition("=")
@@ -239,6 +260,10 @@ def test_coord_local_must_be_a_boolean(value: str, local: LocalServer, monkeypat
 def test_an_invalid_idle_time_is_reported_without_a_traceback(
     local: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The error quotes the server's log.
+
+    It must begin with this start's message, not with older lines or a traceback.
+    """
     monkeypatch.setenv("COORD_LOCAL_IDLE", "5m")
     local.directory.mkdir(mode=0o700)
     (local.directory / "server.log").write_text("what went wrong yesterday\n")
@@ -335,6 +360,8 @@ def test_a_too_long_socket_path_is_refused(tmp_path: Path) -> None:
 def test_errors_of_the_operating_system_become_local_server_errors(local: LocalServer) -> None:
     """The client threads that start the server do not expect other errors, and would die on them."""
     local.directory.mkdir(mode=0o700)
+
+    # Opening the lock file now fails, because it is a directory.
     (local.directory / "start.lock").mkdir()
     with pytest.raises(LocalServerError, match=r"start\.lock"):
         local.ensure()
@@ -344,12 +371,17 @@ def test_errors_of_the_operating_system_become_local_server_errors(local: LocalS
 
 def test_the_error_of_a_failed_start_contains_the_log(local: LocalServer) -> None:
     local.directory.mkdir(mode=0o700)
+
+    # The server cannot start, because its data directory is a file.
     (local.directory / "data").write_text("not a directory")
     with pytest.raises(LocalServerError, match="log"):
         local.ensure(20)
 
 
 def test_stop_does_not_kill_a_process_that_reuses_an_old_process_id(local: LocalServer) -> None:
+    """A stale server.json names an unrelated process when a new server begins to start. `stop` must end only the new
+    one.
+    """
     local.directory.mkdir(mode=0o700)
     with python("import time; time.sleep(60)") as unrelated:
         (local.directory / "server.json").write_text(json.dumps({"pid": unrelated.pid}))
@@ -363,6 +395,10 @@ def test_stop_does_not_kill_a_process_that_reuses_an_old_process_id(local: Local
 
 
 def test_modules_next_to_the_script_do_not_shadow_those_of_the_server(local: LocalServer, tmp_path: Path) -> None:
+    """The script's folder has a resource.py that exits.
+
+    The server must import the standard library's module instead.
+    """
     (tmp_path / "resource.py").write_text("raise SystemExit('this is no part of the server')")
     script = tmp_path / "main.py"
     script.write_text("import coord\nwith coord.connect(timeout=30) as client:\n    client.put('a', 'x')\n")
@@ -396,6 +432,7 @@ def test_a_directory_shared_by_two_hosts_is_reported(local: LocalServer) -> None
 
 
 def test_a_frozen_program_does_not_start_itself(local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a bundled application, such as PyInstaller's, `sys.executable` is the application instead of Python."""
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with pytest.raises(LocalServerError, match="frozen program"):
         local.ensure()

@@ -16,6 +16,10 @@ PAUSE_SECONDS = 4.0
 
 
 def test_a_lease_outlives_a_pause_twice_its_length(tmp_path: Path) -> None:
+    """The child is a server that keeps renewing a lease of 2 s, and reports the TTL each time. It is suspended for 4 s.
+
+    Every renewal, also after the pause, must return the full TTL of 2.
+    """
     child = Child(tmp_path / "data", ["--renew"], {})
     assert child.wait_until(lambda life: len(life.renewals) > 3)
 

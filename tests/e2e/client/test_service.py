@@ -1,4 +1,9 @@
-"""A registered application deregisters before its lease expires, however it exits."""
+"""A registered application deregisters before its lease expires, however it exits.
+
+`command(…)` starts `coord`, and `python(…)` a program. The SERVES programs register an instance with a TTL of 60 s,
+print "serving" and sleep. SERVES_UNTIL_SIGTERM registers nothing itself. It prints "serving N" at its start and "ending
+N" on SIGTERM, where N is the number of instances, and exits with 7.
+"""
 
 from __future__ import annotations
 
@@ -97,6 +102,7 @@ def test_an_instance_is_deregistered_before_its_command_is_signaled(server: Serv
 
 
 def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, prefix: bytes) -> None:
+    """With `--drain`, SIGTERM deregisters the instance immediately, but reaches the command only after the 1000 s."""
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     arguments = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
     with command(*arguments, "--", *program) as process, coord.connect(server.endpoint, timeout=20) as client:

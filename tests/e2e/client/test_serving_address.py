@@ -33,5 +33,10 @@ assert addresses() == ["198.19.0.7:80", "198.19.0.7:80"], addresses()
 
 @pytest.mark.linux
 def test_the_address_is_that_of_the_default_route_or_else_of_the_route_to_the_registry(tmp_path: Path) -> None:
+    """The program builds up a network in an empty namespace, and asserts which address is chosen after each step.
+
+    That is loopback without any route, then the address on the registry's network, and finally that of the IPv4 default
+    route. An IPv6 default route changes nothing.
+    """
     with Host(tmp_path) as host:
         assert host.succeeds("unshare", "--net", sys.executable, "-c", IN_AN_EMPTY_NETWORK)

@@ -27,6 +27,9 @@ def order(port: int, item: str) -> str:
 
 
 def test_the_programs_of_the_shop_work_together() -> None:
+    """honcho starts the four programs. An order is accepted and packed, a discount applies, and Ctrl-C deregisters the
+    shop.
+    """
     with make_server("bundled") as server, closing(Port()) as port, coord.connect(server.start().endpoint) as client:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"COORD_ENDPOINTS": server.endpoint, "PATH": path}

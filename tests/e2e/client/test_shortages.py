@@ -23,6 +23,10 @@ pytestmark = [pytest.mark.process, pytest.mark.linux]
 @pytest.mark.parametrize("shortage", SHORTAGES)
 @pytest.mark.parametrize("api", APIS)
 def test_all_background_work_continues(fresh_server, tmp_path, pytestconfig, api, shortage, outage):
+    """`shortage_program` starts every kind of background work, and then runs out of threads or descriptors.
+
+    After the shortage, it asserts that each kind still works, and prints "working".
+    """
     server = fresh_server()
     command = [sys.executable, "-m", shortage_program.__name__, server.endpoint, api, shortage, tmp_path]
 
@@ -65,6 +69,7 @@ with no_descriptors():
     ],
 )
 def test_a_file_that_cannot_be_opened_is_a_transient_error(monkeypatch, tmp_path, pytestconfig, arguments, imports):
+    """A program makes its first call with no descriptors left. The row's ID names what needs a file at that moment."""
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setenv("COORD_LOCAL_DIR", str(tmp_path / "local"))
 

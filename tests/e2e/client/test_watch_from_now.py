@@ -1,6 +1,10 @@
 """Waiters on etcd, when something happens between their read and the confirmation of their watch.
 
 The other moments and faults are in `tests/recipes/base/test_watch_from_now.py`.
+
+`blocked_calls.ALL` has a function for each kind of wait, such as a lock, a barrier or a queue. It prepares a `call`
+that blocks on the first client, and a `release` that ends the wait. `before_the_watches` starts these calls, and runs
+its block while each has read the store but has not yet requested its watch.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ def before_the_watches(
 def test_a_release_is_noticed_behind_etcds_proxy(
     etcd: ServerProcess, threads: ThreadPoolExecutor, tmp_path: Path
 ) -> None:
+    """Every wait is released before its watch exists, so no event reports that. Each call must still return."""
     with (
         proxied("etcd", etcd, tmp_path) as url,
         coord.connect(url, timeout=PATIENCE) as client,
@@ -108,6 +113,8 @@ def test_no_waiter_sleeps_through_a_restore(etcd: ServerProcess, threads: Thread
                 assert isinstance(error, ClusterReset | JobNotFound)
             elif not bump:  # the revision has gone back, which the first read reports to the whole client
                 assert isinstance(error, ClusterReset | LeaseLost | None)
+
+            # The parties of a barrier find that their own keys are gone.
             elif prepare in blocked_calls.PARTIES:
                 assert isinstance(error, LeaseLost)
             else:

@@ -1,4 +1,9 @@
-"""`consume` in processes that are stopped, paused and killed."""
+"""`consume` in processes that are stopped, paused and killed.
+
+`start(url, style)` starts a process with two workers, for the queues "work" and "other". A job's item gives its number,
+how many seconds its handler sleeps, and whether it then fails. A handler that succeeds appends the number to the file
+"done". `grace` is how long running jobs may continue after SIGTERM.
+"""
 
 from __future__ import annotations
 
@@ -101,6 +106,8 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
         assert worker.wait(PATIENCE) == 128 + signal.SIGTERM
 
         assert (tmp_path / "done").read_text() == "1 "
+
+        # Job 0 is ready again, without waiting for its lease to expire.
         assert work.depth().ready == 1
         assert work.depth().total == 1
 
@@ -109,6 +116,7 @@ def test_sigterm_lets_jobs_finish_within_the_grace_period(
 def test_sigterm_stops_all_workers_together(
     fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path, style: str
 ) -> None:
+    """One SIGTERM stops the workers of both queues. Their running jobs finish, and neither takes a new one."""
     with coord.connect((server := fresh_server()).endpoint) as client:
         work = client.queue("work")
         other = client.queue("other")
@@ -136,6 +144,12 @@ def wait_for_depth(work: coord.Queue, left: int) -> None:
 
 @pytest.mark.slow
 def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_path: Path) -> None:
+    """Eight processes work through the jobs while they are killed, terminated and paused, and the cluster's leader
+    crashes.
+
+    Every sound job must be done at least once, only the failing ones may be dead, and no `unique_key` may stay
+    reserved.
+    """
     rng = random.Random(0)
     faults = Counter[str]()
     styles = ["blocking", "asyncio"] * 4
