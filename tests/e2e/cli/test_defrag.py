@@ -13,6 +13,10 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 
 def test_a_learner_is_reported_and_the_next_member_is_defragmented(capsys: pytest.CaptureFixture[str]) -> None:
+    """A learner is a member without a vote, which refuses defragmentation. It is the first of the two endpoints.
+
+    The command must go on to the voter, and still exit with 1.
+    """
     with (
         running_cluster("bundled", size=1) as (voter,),
         ServerProcess("bundled") as learner,

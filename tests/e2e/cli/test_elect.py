@@ -1,4 +1,8 @@
-"""`coord elect NAME [VALUE]` against the bundled server and etcd, with and without etcdctl."""
+"""`coord elect NAME [VALUE]` against the bundled server and etcd, with and without etcdctl.
+
+`elect(server, name, value)` starts that command as a process. It prints its key and its value once it leads. With `-l`
+it only listens, and prints those of each leader. `wait_for(text)` waits for a line of output that contains the text.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,8 @@ def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes
             assert second.printed_at("second") is None
 
             first.signal(signal.SIGTERM)
+
+            # 143 is 128 + SIGTERM. The first candidate resigns as it exits.
             assert first.wait_for_exit() == 143, first.text
             second.wait_for("second")
             listener.wait_for("second")
@@ -64,4 +70,5 @@ def test_listening_prints_json_and_refuses_a_value(server: ServerProcess, prefix
         assert json.loads(listener.stdout.lines[0][1]) == {"kvs": [], "count": 0}
 
     with elect(server, "-l", name, "value") as wrong:
+        # 2 is the exit code of a usage error.
         assert wrong.wait_for_exit() == 2

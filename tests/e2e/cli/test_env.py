@@ -1,4 +1,12 @@
-"""`coord env` behaves like the command that it runs."""
+"""`coord env` behaves like the command that it runs.
+
+`coord env /app/ -- COMMAND` turns the keys below the prefix into environment variables, so /app/db/url becomes DB_URL.
+With `--restart`, it stops the command with SIGTERM and starts it again when a key changes.
+
+`command(…)` starts `coord` as a process, and `wait_for(text)` waits for a line of its output. The command PRINTS_URL
+prints DB_URL, and on SIGTERM prints "ended" and exits with 3. STOPS_SLOWLY prints "stopping" on its first signal, and
+exits with the number of the second.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +46,8 @@ def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
 def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
     client.put("/app/db/url", "postgres://db1")
     client.put("/app/binary", b"\0")
+
+    # A key that has keys below it must not keep the command from starting, nor must the two binary values.
     client.put("/app/db", "a key with keys below it")
     client.put("/app/secret", b"\xff")
 
@@ -121,6 +131,7 @@ def test_a_signal_during_a_restart_ends_it(
 def test_a_change_does_not_signal_a_command_that_is_stopping(
     server: ServerProcess, prefix: bytes, client: coord.Client
 ) -> None:
+    """The command is already stopping when a key changes. Its exit code shows that its second signal was the test's."""
     client.put("/app/db/url", "db1")
     arguments = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--restart")
     with command(*arguments, "--", sys.executable, "-c", STOPS_SLOWLY) as process:

@@ -50,6 +50,8 @@ FAILS = {  # nothing runs there
 
 def test_every_command_has_an_example() -> None:
     assert [name for name in COMMANDS if f"coord {name}" not in EXAMPLES.get(name, "")] == []
+
+    # The examples are executed, so they may name no IP address but 127.0.0.1.
     assert re.findall(r"\b(?!127\.0\.0\.1)\d+\.\d+\.\d+\.\d+", "\n".join(EXAMPLES.values())) == []
 
 
@@ -122,6 +124,11 @@ def adapt(example: str, name: str, client: coord.Client, url: str) -> str:
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_example_works(name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`populate` creates what the example mentions, and `adapt` inserts real IDs and addresses. bash then runs it.
+
+    It must exit with 0, or, if it is listed in FAILS, with 1 and that message. An example that runs until it is
+    interrupted must print its expected text, and end on SIGINT.
+    """
     for variable in [key for key in os.environ if key.startswith(("COORD_", "ETCD"))]:
         monkeypatch.delenv(variable)
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,15 @@
-"""`coord lock` and `coord locks` on the bundled server and on etcd, also together with `etcdctl lock`."""
+"""`coord lock` and `coord locks` on the bundled server and on etcd, also together with `etcdctl lock`.
+
+`under_lock(server, name, label, seconds)` starts `coord lock` with a command that prints "in LABEL PID", sleeps, and
+prints "out LABEL". `wait_for(text)` waits for such a line, and returns the time at which it arrived.
+`processes_under(name)` finds the processes that were started under a lock.
+
+`coord lock` runs its command through the "launcher", `coord._system.launch`, which ends all of the command's
+descendants: first with SIGTERM, and after GRACE_SECONDS with SIGKILL.
+
+The exit code is the command's own, 75 if the lock was busy, 76 if it was lost, 127 if the command does not exist, 2 for
+a usage error, and 128 + N after signal N.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +55,10 @@ def etcdctl() -> str:
 
 
 def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix: bytes) -> None:
+    """`coord lock` gets SIGKILL and cannot clean up.
+
+    Its command dies too, and the waiter gets the lock after the TTL.
+    """
     name = prefix.decode() + "killed"
     with under_lock(server, name, "a", 60, "--ttl", "3") as holder:
         holder.wait_for("in a")
@@ -64,6 +79,11 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
 
 
 def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, prefix: bytes, etcdctl: str) -> None:
+    """coord, etcdctl and coord again run commands under one lock. Each must begin only after the previous one has
+    ended.
+
+    The 0.05 s allow for the outputs being read by different threads.
+    """
     name = prefix.decode() + "both"
     environment = {"ETCDCTL_ENDPOINTS": server.target}
     with under_lock(server, name, "ours", 1.5) as ours:
@@ -158,6 +178,9 @@ def processes_under(name: str) -> list[str]:
 def test_the_command_is_ended_before_the_lease_expires(
     fresh_server: Callable[..., ServerProcess], tmp_path: Path
 ) -> None:
+    """The server dies, so the lease cannot be renewed. The command gets SIGTERM, and is killed although it ignores
+    that.
+    """
     server = fresh_server()
     mark = tmp_path / "mark"
 
@@ -194,6 +217,7 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
 
 
 def test_processes_that_ignore_sigterm_are_killed() -> None:
+    """The launcher's command has a child that ignores SIGTERM. That child must be dead when the launcher exits."""
     launcher_code = (
         "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
         "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
@@ -209,6 +233,7 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
 
 
 def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
+    """The command traps SIGINT, outlasts the grace period, and exits with 3. Its background `sleep` is left running."""
     launcher_code = (
         "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
         "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
@@ -228,6 +253,10 @@ def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
 
 
 def test_job_control_in_a_terminal(server: ServerProcess, prefix: bytes) -> None:
+    """`script` gives an interactive bash a terminal.
+
+    The locked command can read from it, also after Ctrl-Z and `fg`.
+    """
     script = shutil.which("script")
     bash = shutil.which("bash")
     if script is None or bash is None:
@@ -312,6 +341,8 @@ def test_the_command_gets_a_single_signal_for_ctrl_c(server: ServerProcess, pref
         pytest.skip("script is missing, which gives a command a terminal: apt-get install bsdutils")
 
     program = tmp_path / "counting.py"
+
+    # The program prints how many SIGINTs it has received, a second after the first.
     program.write_text(COUNTING)
 
     # Without exec, the user's shell remains the parent, and some shells exit with 130 however the command handles

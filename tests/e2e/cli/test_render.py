@@ -1,4 +1,12 @@
-"""The output of `coord render`. tests/e2e/integrations/test_render.py runs it with real proxies."""
+"""The output of `coord render`. tests/e2e/integrations/test_render.py runs it with real proxies.
+
+`Rendered(client, folder, template)` does the command's work in this process, for one Jinja template and its output,
+folder/file. `update()` renders once and returns the file's contents; `wait_for(text)` repeats that until they match.
+INSTANCES is a template that lists the addresses of the service "orders".
+
+The `check` command validates a new file, whose path replaces {}, before it is installed. The `reload` command runs
+afterwards.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +60,7 @@ def test_templates_read_services_and_configurations(client: coord.Client, tmp_pa
 
 
 def test_only_instances_that_take_requests_are_listed(client: coord.Client, tmp_path: Path) -> None:
+    """Instances are listed in the order of their IDs. One whose weight becomes 0 is left out."""
     file = Rendered(client, tmp_path, INSTANCES)
     with client.register("orders", "a:1", id="2") as first, client.register("orders", "b:1", id="1"):
         file.wait_for("b:1 a:1 ")
@@ -60,7 +69,10 @@ def test_only_instances_that_take_requests_are_listed(client: coord.Client, tmp_
 
 
 def test_envoys_template(client: coord.Client, tmp_path: Path) -> None:
-    """tests/e2e/integrations/test_render.py covers the HAProxy and nginx templates."""
+    """The Envoy template in the documentation gives the host and the port of an IPv4 and an IPv6 instance.
+
+    tests/e2e/integrations/test_render.py covers the HAProxy and nginx templates.
+    """
     page = (ROOT / "docs" / "integrations" / "render.md").read_text(encoding="utf-8")
     template = re.search(r"^## Envoy\n.*?^```jinja\n(.*?)^```", page, re.S | re.M)
     assert template
@@ -90,6 +102,10 @@ def test_a_service_without_instances_keeps_the_last_ones(
 
 
 def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_path: Path) -> None:
+    """The check rejects any file that contains "bad".
+
+    The reload command appends each installed version to "reloaded".
+    """
     client.put("/app/level", "good")
     reload = f"cat {tmp_path}/file >> {tmp_path}/reloaded"
     file = Rendered(client, tmp_path, "{{ config('/app/').level }}\n", check="! grep bad {}", reload=reload)
@@ -103,6 +119,8 @@ def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_p
     client.put("/app/level", "better")
     retry_until_accepted(lambda: file.wait_for("better\n"), refusals=(RuntimeError,))
     assert (tmp_path / "reloaded").read_text() == "good\nbetter\n"
+
+    # No temporary file is left.
     assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "reloaded", "template"]
 
 
@@ -133,6 +151,11 @@ def test_a_reload_that_failed_is_repeated(client: coord.Client, tmp_path: Path) 
 def test_a_reload_is_recorded_before_the_file_is_replaced(
     client: coord.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The process dies between replacing the file and reloading.
+
+    The next run finds nothing changed, but still reloads.
+    """
+
     def replace_and_die(fresh: Path, target: Path) -> None:
         fresh.rename(target)
         raise SystemExit
@@ -152,6 +175,7 @@ def test_a_new_file_has_the_permissions_of_the_old_one(
 ) -> None:
     modes: list[int] = []
 
+    # Record the mode that the temporary file has before it gets the old file's.
     def copymode(old: Path, new: Path) -> None:
         modes.append(new.stat().st_mode & 0o777)
         new.chmod(old.stat().st_mode)

@@ -1,4 +1,8 @@
-"""Without a server, `coord` commands fail immediately, even those that normally wait indefinitely."""
+"""Without a server, `coord` commands fail immediately, even those that normally wait indefinitely.
+
+`coord(…)` starts the command as a process, and `text` is all of its output. Nothing listens on 127.0.0.1:1. A usage
+error exits with 2, and any other error with 1.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,7 @@ def test_invalid_arguments_are_refused(arguments: tuple[str, ...], reported: str
 
 
 def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
+    """Neither CA file exists. An http:// endpoint ignores it, but one without a scheme uses TLS, and has to read it."""
     with coord(
         "--endpoints", "http://127.0.0.1:1", "--command-timeout=500ms", "--cacert", "ca.pem", "get", "a"
     ) as process:
@@ -74,6 +79,8 @@ def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
 def test_cluster_start_reports_members_that_die() -> None:
     with coord("cluster", "start", "--size", "1", "--port", str(free_cluster_port())) as process:
         process.wait_for("export COORD_ENDPOINTS", 60)
+
+        # The second line of the output describes the only member, and ends with its process ID.
         member_pid = int(process.stdout.lines[1][1].split()[-1])
 
         os.kill(member_pid, signal.SIGKILL)

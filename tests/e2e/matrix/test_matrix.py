@@ -20,6 +20,12 @@ def test_matrix(
     prefix: bytes,
     record_property: Callable[[str, object], None],
 ) -> None:
+    """Child processes use the recipe through one API, while the test kills one, restarts the server, or interrupts a
+    wait.
+
+    The steps and the assertions are in the recipe's class in `scenarios`, in the method named after the `situation`.
+    conftest.py supplies the parameters.
+    """
     # For the summary table.
     for what, value in (("recipe", recipe), ("api", api_name), ("server", server.kind), ("situation", situation)):
         record_property(what, value)

@@ -23,6 +23,10 @@ with coord.connect(sys.argv[1], timeout=60) as client:
     ("platform", "python"), [("win32", "wine.sh"), ("darwin", "macos.sh")], ids=["windows", "macos"]
 )
 def test_clients_on_two_systems_exclude_each_other(endpoint: str, platform: str, python: str) -> None:
+    """Each side holds a lock, and fails to acquire the other's. The other side runs PROGRAM through a script in tools/.
+
+    It prints its platform and the result of its attempt. Two events keep it holding its lock until this side has tried.
+    """
     command = [str(ROOT / "tools" / python), "-c", PROGRAM, endpoint]
     with (
         coord.connect(endpoint) as client,

@@ -1,4 +1,8 @@
-"""Real processes on the local server, using no platform-specific features."""
+"""Real processes on the local server, using no platform-specific features.
+
+The local server is the one that coord starts on demand when no address is given. `python(…)` starts an interpreter, and
+`line(child)` reads the next line that it prints. `wait_for_exit(pid)` fails if the process does not end.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +81,10 @@ def wait_for_exit(pid: int) -> None:
 
 
 def test_two_processes_take_turns(python: Start, client: coord.Client) -> None:
+    """Two processes each read and increment a key 20 times under a lock.
+
+    Without exclusion, increments would be lost.
+    """
     program = (
         "import coord\n"
         "with coord.connect(timeout=60) as client:\n"
@@ -105,6 +113,7 @@ def test_the_lock_of_a_killed_holder_passes_on(python: Start, client: coord.Clie
 
 
 def test_the_local_server_survives_a_kill(local: LocalServer, client: coord.Client) -> None:
+    """The next call starts a new server on the same data. The value is intact, and the lock is still held."""
     value = b"\r\n\n\x1a"  # Windows translates these bytes in text mode
     with client.lock("b", ttl=60) as held:
         held.put("kept", value)
@@ -130,6 +139,10 @@ def test_a_command_runs_under_a_lock_and_its_exit_code_is_returned(python: Start
 
 @pytest.mark.parametrize("event", ["coord is killed", "the lock is lost"])
 def test_a_command_and_its_children_end_with_the_lock(python: Start, client: coord.Client, event: str) -> None:
+    """The command under `coord lock` starts a process that prints its ID and sleeps. That process must end too.
+
+    76 is the exit code for a lost lock.
+    """
     child = python(*COORD, "lock", event, "--ttl", "4", "--", sys.executable, "-c", FAMILY)
     grandchild = int(line(child))
 
@@ -159,6 +172,7 @@ def test_a_process_registers_the_port_that_it_serves(python: Start, client: coor
 
 @pytest.mark.parametrize("number", range(len(README)))
 def test_the_readme_examples_run(number: int) -> None:
+    """Each Python block of the README runs, and prints what its `# ->` comments say."""
     done = subprocess.run(
         [sys.executable, "-c", README[number]], input="\n", capture_output=True, text=True, check=False
     )
