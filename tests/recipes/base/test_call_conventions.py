@@ -4,6 +4,7 @@ import coord
 
 
 def test_success_is_true(coord_client: coord.Client) -> None:
+    """These calls raise on failure. If success were None, ``if held.check():`` would take the wrong branch."""
     latch = coord_client.latch("ready", 1)
     queue = coord_client.queue("mail")
     pair = coord_client.double_barrier("alone", 1)
@@ -26,6 +27,7 @@ def test_success_is_true(coord_client: coord.Client) -> None:
 
 
 def test_keywords_reach_the_decorated_function(coord_client: coord.Client) -> None:
+    """The function's keywords have names that a decorator could mistake for its own parameters."""
     keywords = dict.fromkeys(("self", "function", "timeout", "name"), 1)
 
     for decorate in (

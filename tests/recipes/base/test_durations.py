@@ -1,4 +1,7 @@
-"""Calls without an explicit timeout, including those on guards, use the client's timeout."""
+"""Calls without an explicit timeout, including those on guards, use the client's timeout.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,9 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.drops_guards
 def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, name: str, limit: float | None) -> None:
+    """Each entry of `CALLS` sets up a recipe, and returns the call to examine. Every request of that call must be given
+    the client's timeout, `limit`.
+    """
     sandbox = Sandbox()
     client = sandbox.client()
     client.timeout = limit
@@ -62,6 +68,8 @@ def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_a_backend_has_the_timeout_of_its_client() -> None:
+    """Recipes read the timeout from the client's backend. No request is sent here, so the address needs no server."""
+
     async def program() -> float | None:
         async with coord.aio.connect("http://127.0.0.1:1", timeout=3) as client:
             return client._backend.timeout

@@ -1,4 +1,13 @@
-"""The guard of a blocking lock: loss, writes and representation."""
+"""The guard of a blocking lock: loss, writes and representation.
+
+The guard is what `acquire` returns and ``with`` binds. Its writes are fenced: the server applies them only while the
+lock is held. The default lease lasts 10 s, of which the client relies on 9.5 s. `keys(sandbox)` lists the lock's keys.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+- `client.lose()` makes the client give up its leases, as after an outage.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +84,7 @@ def test_a_release_wakes_threads_that_wait_for_the_end() -> None:
 
 
 def test_an_interrupted_release_still_deletes_the_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Ctrl-C arrives in the middle of `release`, while it notifies those who wait for the guard's end."""
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
 
@@ -140,6 +150,9 @@ def test_the_store_refuses_a_write_of_a_former_holder() -> None:
 
 
 def test_a_transaction_may_compare_more() -> None:
+    """A guard's transaction can have conditions of its own. If those fail, that is an ordinary result and no loss of
+    the lock.
+    """
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     held.put("k", "1")
@@ -171,6 +184,9 @@ def test_after_the_release_nothing_is_written() -> None:
 
 
 def test_require_checks_the_remaining_time() -> None:
+    """`require(seconds)` raises unless the lock is guaranteed for that long. The cause is "unreachable" if a renewal is
+    overdue, and "insufficient" otherwise.
+    """
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
 
@@ -194,6 +210,7 @@ def test_require_checks_the_remaining_time() -> None:
 
 
 def test_repr() -> None:
+    """The lease is never renewed here. It is UNSURE after two thirds of its TTL, and LOST after 9.5 s."""
     sandbox = Sandbox()
     lock = Lock(sandbox.client(), "stock")
     held = lock.acquire()
@@ -229,7 +246,9 @@ def test_wrong_arguments_are_reported_immediately(wrong: dict[str, Any]) -> None
 
 
 def test_each_thread_releases_its_own_acquisition() -> None:
-    """One lock object is entered by a thread that lost it and by another that has since acquired it."""
+    """One lock object is entered by a thread that loses it, and then by the main thread. When the first thread leaves
+    its block, it must get `LockLost`, and must not release the main thread's lock.
+    """
     sandbox = Sandbox()
     client = sandbox.client()
     lock = Lock(client, "stock")
@@ -273,6 +292,7 @@ def test_a_guard_is_a_block_too() -> None:
 
 
 def test_released_inside_of_the_block() -> None:
+    """The lease is lost only after the early release, so leaving the block must not raise `LockLost`."""
     sandbox = Sandbox()
     client = sandbox.client()
 
@@ -292,6 +312,9 @@ def test_bytes_are_names_too() -> None:
 
 @pytest.mark.drops_guards
 def test_a_session_remembers_no_guard_that_is_gone() -> None:
+    """Each guard listens for the loss of its session, the lease that the client's locks share. Released and abandoned
+    guards must remove their listeners, or a long-lived client would leak memory.
+    """
     client = Sandbox().client()
     lock = Lock(client, "stock")
     for _ in range(5):

@@ -3,6 +3,9 @@
 In blocking code a signal handler raises, like a notebook's stop button or a task runner's time limit. Python runs
 handlers on function entry and after a C call returns, which is also where a profiler is called. In asyncio the task is
 cancelled at each of its steps.
+
+The recipes run on a simulated server. `left_behind(sandbox)` lets the client finish its background cleanup, and returns
+the keys that are still on its leases.
 """
 
 from __future__ import annotations
@@ -149,6 +152,9 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
 @pytest.mark.slow
 @pytest.mark.drops_guards
 def test_a_signal_handler_raises(recipe: str) -> None:
+    """Enter and leave the recipe's block again and again. `Handler(number)` raises at the point with that number, among
+    all those where Python could run a signal handler.
+    """
     RECIPES[recipe](Client(Sandbox(), recipe))  # imports the recipe; an interrupted import can leave its lock held
 
     # Interrupt at the first point, then at the second, and so on until the block completes.
@@ -227,6 +233,10 @@ async def enters(client: AsyncClient, recipe: str) -> None:
 @pytest.mark.parametrize("recipe", ["awaited registration", *RECIPES])
 @pytest.mark.drops_guards
 def test_a_task_is_cancelled(recipe: str) -> None:
+    """A task enters and leaves the recipe's block. It is cancelled after no turn of the event loop, then after one, and
+    so on until it finishes first.
+    """
+
     async def main(sandbox: Sandbox, prepared: object, steps: int) -> bool:
         """Cancel the recipe's task after `steps` turns of the loop. Return whether it had already finished."""
         client = AsyncClient(sandbox, prepared)

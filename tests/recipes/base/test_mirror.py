@@ -1,4 +1,14 @@
-"""Mirrors, tested with the instances of a service."""
+"""Mirrors, tested with the instances of a service.
+
+A mirror is an in-memory copy of a key range. `replace(items, revision)` gives it a full read, and `apply(events,
+revision)` gives it watch events. `step(mirror)` lets it fetch the next of either from the server. All three return the
+changes. `A` and `B` are instances of the service "s".
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +53,7 @@ B = new_instance("s", "b:1", id="b")
 
 
 def test_a_new_lease_is_no_change() -> None:
+    """An instance that registers again under a new lease has the same value at a later revision."""
     mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([stored(A, 2)], 2)
     assert mirror.apply([put(A, 9)], 9) == []
@@ -94,6 +105,9 @@ def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[
 
 
 def test_an_empty_service_is_reported_once() -> None:
+    """The first step returns although there is no instance. The second must wait for a change, instead of returning
+    nothing again.
+    """
     sandbox = Sandbox()
     client, follower = new_mirror(sandbox)
     assert step(follower) == []
@@ -107,10 +121,13 @@ def test_services_with_a_common_prefix_are_separate() -> None:
     sandbox = Sandbox()
     register(sandbox, new_instance("s/x", "x", id="1"), new_instance("sx", "x", id="2"), A)
     assert step(new_mirror(sandbox)[1]) == [(JOINED, "a")]
+
+    # The empty name stands for all services.
     assert len(step(InstanceMirror(sandbox.client(), ""))) == 3
 
 
 def test_changes_between_the_read_and_the_watch_are_seen() -> None:
+    """The instance registers just after the server has answered the first read, and before the watch starts."""
     sandbox = Sandbox()
     _, follower = new_mirror(sandbox)
     original = sandbox.server.range
@@ -155,6 +172,7 @@ def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> N
     client.hub.watchers.clear()
     register(sandbox, B)
 
+    # The mirror has not seen "b" yet. Its next step finds the error, and reads everything again.
     assert not follower.snapshot
     assert step(follower) == [(JOINED, "b")]
     assert "reading the registered instances again" in caplog.text
@@ -169,6 +187,8 @@ def test_an_unreachable_server_is_retried() -> None:
     before = client.now()
 
     assert step(follower) == [(JOINED, "a")]
+
+    # It paused between the attempts.
     assert client.now() > before
 
 
@@ -182,12 +202,16 @@ def test_only_instances_with_all_tags_are_shown() -> None:
     first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
     other = new_instance("s", "a", id="b", metadata=one)
 
+    # "b" first lacks one tag, then gets it, and then loses it again. The extra tag "more" does not matter.
     assert reported(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]
     assert reported(mirror.apply([put(second, 4)], 4)) == [(JOINED, "b")]
     assert reported(mirror.apply([put(other, 5)], 5)) == [(LEFT, "b")]
 
 
 def test_an_instance_whose_tags_changed_has_not_vanished() -> None:
+    """Panic mode retains instances if too many vanish at once, and here a single one would be enough. `A` is the same
+    instance without the tag, so it is still alive and must simply leave the view.
+    """
     panic_mode = PanicMode(0.5, minimum=1)
     mirror = InstanceMirror(Sandbox().client(), "s", panic_mode, tags={"v": "3"})
     mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), 2)], 2)

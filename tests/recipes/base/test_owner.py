@@ -1,4 +1,7 @@
-"""The owner information that contenders store."""
+"""The owner information that contenders store.
+
+`describe_caller(client)` returns the JSON that a holder or a waiter stores in its key, and `parse_owner` reads it.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +43,7 @@ async def test_a_task_is_named_by_its_task() -> None:
 
 @pytest.mark.parametrize("value", [b"", b"node-7", b"\xff\xfe", b"[1]", b"7", b"null", b'"x"'])
 def test_values_of_others_are_shown_as_they_are(value: bytes) -> None:
+    """Other programs may store anything in a lock's key. A value that is not a JSON object is kept as raw bytes."""
     owner = parse_owner(value)
     assert owner == OwnerInfo(raw=value)
     assert str(owner) == value.decode("utf-8", "backslashreplace")

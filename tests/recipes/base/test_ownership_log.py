@@ -1,4 +1,14 @@
-"""Each loss of ownership is logged once, with its name and cause."""
+"""Each loss of ownership is logged once, with its name and cause.
+
+`inject(client, fault)` causes a fault, and `CAUSES` maps each fault to the cause that must be logged. `logged(caplog)`
+returns the warnings about names that begin with "x", and `fields(caplog)` the structured fields of the records about
+them. The log is written by a thread, which summarizes similar messages beyond `BURST_LIMIT`.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+- `client.reachable = False` makes the client's background requests fail, such as the renewals of its leases.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +115,7 @@ def inject(client: DirectBackend, fault: str) -> None:
     ("kind", "fault"), [(kind, fault) for fault in CAUSES for kind in (LIMITED if fault == "max_hold" else KINDS)]
 )
 def test_a_loss_is_logged_once(client: DirectBackend, caplog: pytest.LogCaptureFixture, kind: str, fault: str) -> None:
+    """Acquire one kind of ownership under the name "x", cause the fault, and let the client run for another minute."""
     owner = KINDS[kind](client, 3 if fault == "max_hold" else None)
 
     inject(client, fault)
@@ -123,6 +134,7 @@ def test_a_loss_is_logged_once(client: DirectBackend, caplog: pytest.LogCaptureF
 
 
 def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The key is deleted, and the lock is released before any background check could notice that."""
     held = coord.Lock(client, "x").acquire()
     inject(client, "deletion")
 
@@ -132,6 +144,9 @@ def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: p
 
 
 def test_the_records_of_a_job_have_fields_but_no_payload(client: Any, caplog: pytest.LogCaptureFixture) -> None:
+    """The handler fails twice with an error whose text is the job's payload. The fields name only the type of the
+    error.
+    """
     queue = coord.Queue(client, "x", max_attempts=2, backoff=0)
     job_id = queue.put("secret")
 
@@ -142,6 +157,7 @@ def test_the_records_of_a_job_have_fields_but_no_payload(client: Any, caplog: py
     common = {"queue": "x", "job": job_id, "error": "KeyError"}
     assert fields(caplog) == [{"event": "failed", "attempt": 1, **common}, {"event": "dead", "attempt": 2, **common}]
 
+    # Another job is taken, and then lost in an outage.
     lost = job(client, None)
     inject(client, "outage")
     lost.release()
@@ -164,6 +180,9 @@ def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog:
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["outage", "revocation", "deletion"])
 def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixture, fault: str) -> None:
+    """A partitioner, a queue worker and a periodic job own four things on the application's behalf, and all four are
+    lost. The handler's first attempt lasts until its job is lost.
+    """
     caplog.set_level(logging.INFO, "coord")
     running = threading.Event()
 
@@ -215,6 +234,10 @@ def test_without_a_loss_only_an_election_is_logged(caplog: pytest.LogCaptureFixt
 def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     client: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """1,000 locks and a leadership are lost while the log handler is blocked, and every guard still learns of it.
+    Afterwards, the log has the first `BURST_LIMIT` locks, the leadership, whose message is of another kind, and a
+    summary.
+    """
     unblocked = threading.Event()
     keeper = threading.current_thread()
 
@@ -241,6 +264,8 @@ def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_a_leader_that_is_interrupted_while_logging_resigns(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Ctrl-C arrives while the new leader logs its election, after it has won but before its block is entered."""
+
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -258,6 +283,10 @@ def test_a_leader_that_is_interrupted_while_logging_resigns(client: Any, monkeyp
 def test_without_a_log_thread_the_keeper_does_not_wait_for_the_end_of_a_burst(
     client: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """No thread can be started, so the keeper logs the losses itself. It writes one more than `BURST_LIMIT` in full,
+    because a summary would have to wait for the end of the burst.
+    """
+
     def refuse(_: object) -> None:
         raise RuntimeError("can't start new thread")
 

@@ -1,4 +1,12 @@
-"""Releasing a lock whose loss went unnoticed: the response to the deletion reveals it."""
+"""Releasing a lock whose loss went unnoticed: the response to the deletion reveals it.
+
+`revoke` and `delete` take a guard's lease or key away in the server, without its client's knowledge.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +73,9 @@ def test_a_release_takes_one_request_and_its_key_is_reused() -> None:
 
 @pytest.mark.parametrize("happened", [False, True])
 def test_a_release_without_a_response_reports_no_loss(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The keeper retries the deletion, and finds no key if the first one was applied."""
+    """The deletion at the end of the block gets no response, and `happened` says whether it was applied. The keeper
+    repeats it after `CLEANUP_SECONDS`. If it then finds no key, that must not count as a loss.
+    """
     sandbox = Sandbox()
     client = sandbox.client()
     lock = Lock(client, "stock")
@@ -103,6 +113,9 @@ def test_resigning_reveals_a_lost_leadership() -> None:
 
 
 def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
+    """The key is deleted during the first call, which returns normally. It may not have been the only leader, so its
+    result is discarded.
+    """
     sandbox = Sandbox()
     election = Election(programs(sandbox.client()), "stock")
     terms: list[int] = []
@@ -128,6 +141,7 @@ def test_losing_one_of_several_locks_raises_and_releases_the_others() -> None:
 
 
 def test_the_last_release_of_an_rlock_reports_the_loss() -> None:
+    """Leaving the inner block sends no request, so only the outer release can find the key gone."""
     sandbox = Sandbox()
     lock = RLock(sandbox.client(), "stock")
     outer = lock.acquire()
@@ -139,6 +153,9 @@ def test_the_last_release_of_an_rlock_reports_the_loss() -> None:
 
 
 def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The key is already gone when the block exits, but through a release of this same guard, so `LockLost` is not
+    raised.
+    """
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     original = GuardBase._leave

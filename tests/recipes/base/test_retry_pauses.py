@@ -1,4 +1,12 @@
-"""The pauses between the attempts of a request."""
+"""The pauses between the attempts of a request.
+
+`pauses(...)` lets one request fail with each of the given errors, and returns the pauses before the retries. By
+default, each failing attempt takes its whole timeout, `ATTEMPT_SECONDS`. The shortest pause is 0.1 s.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +37,9 @@ def pauses(sandbox: Sandbox, retrier: Retrier, errors: list[CoordError], after: 
 
 
 def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
+    """Repeated timeouts suggest an overloaded server. From the second one on, the pause is random, with a limit that
+    doubles up to 8 s. The samples must fall in both halves of each range.
+    """
     sandbox = Sandbox()
     retrier = Retrier(sandbox.client(), None)
 
@@ -43,12 +54,16 @@ def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
 
 @pytest.mark.parametrize(("error", "after"), [(Unavailable("down"), ATTEMPT_SECONDS), (OutcomeUnknown("election"), 1)])
 def test_other_failures_are_retried_promptly(error: CoordError, after: float) -> None:
+    """An unreachable server, or an attempt that an election ends after 1 s, is no sign of overload."""
     sandbox = Sandbox()
     retrier = Retrier(sandbox.client(), None)
     assert pauses(sandbox, retrier, [error] * 4, after) == [0.1] * 4
 
 
 def test_a_pause_leaves_time_for_the_last_attempt() -> None:
+    """The second pause could last up to 2 s. But 0.4 s are left after the first pause of 0.1 s, and it may take only
+    half of that.
+    """
     sandbox = Sandbox()
     for _ in range(10):
         # The deadline is half a second after the second attempt has timed out.
@@ -57,6 +72,9 @@ def test_a_pause_leaves_time_for_the_last_attempt() -> None:
 
 
 def test_a_contender_for_a_lock_does_not_back_off() -> None:
+    """Five attempts time out before the lock is acquired. Each is followed by the shortest pause, and not by a growing
+    one.
+    """
     sandbox = Sandbox()
     client: Any = sandbox.client()
     begin = client._begin

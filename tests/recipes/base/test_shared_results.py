@@ -36,6 +36,8 @@ def test_shared_results_are_read_only(coord_client: Any) -> None:
         for container in shared:
             with pytest.raises(TypeError, match="read-only"):
                 container.clear()
+
+            # A deep copy belongs to the caller, and can be modified.
             copy.deepcopy(container).clear()
 
         assert config.current.model_dump() == Settings().model_dump()

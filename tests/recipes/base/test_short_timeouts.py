@@ -1,4 +1,12 @@
-"""A short timeout limits the waiting for others, not the first attempt. A timeout of 0 fails fast in an outage."""
+"""A short timeout limits the waiting for others, not the first attempt. A timeout of 0 fails fast in an outage.
+
+Each request of a `DistantClient` takes `LATENCY`, 0.03 s, which is longer than the timeout of 0.02 s that the tests
+pass. `CALLS` are calls whose lock, event or job is available immediately.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+"""
 
 from __future__ import annotations
 
@@ -61,10 +69,13 @@ def test_waiting_for_others_still_ends_early() -> None:
     with Lock(DirectBackend(sandbox, 1), "stock"):
         began = sandbox.clock.now()
         assert not Lock(DistantClient(sandbox, 2), "stock").acquire(timeout=0.02)
+
+        # The call takes the time of a few requests, and not a whole request timeout.
         assert sandbox.clock.now() - began < 6 * LATENCY
 
 
 def test_an_outage_is_not_reported_as_contention() -> None:
+    """Every request fails. Returning False would tell the caller that someone else holds the lock."""
     client = DirectBackend(Sandbox(), 1)
     client.failures = [CallTimeout("no response")] * 100
     with pytest.raises(CallTimeout):
@@ -79,6 +90,10 @@ NON_BLOCKING = CALLS | {
 
 @pytest.mark.parametrize("name", NON_BLOCKING)
 def test_a_non_blocking_call_is_not_attempted_during_a_long_outage(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`check_reachable` raises once the client has been unable to reach a server for a while. Every call that must not
+    wait has to ask it first.
+    """
+
     def unreachable() -> None:
         raise CallTimeout("unreachable for a while")
 

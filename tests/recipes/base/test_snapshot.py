@@ -1,4 +1,9 @@
-"""The range mirror with many instances: the cost of events, and immutable snapshots."""
+"""The range mirror with many instances: the cost of events, and immutable snapshots.
+
+A mirror is an in-memory copy of a key range: `replace` gives it a full read, and `apply` gives it watch events. A
+snapshot shares the mirror's data, and remembers the old value of each key that changes later. `item(name, port,
+revision)` is a stored instance at "name:port", and `event` its put, or its deletion if the port is None.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +83,9 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
 
 
 def test_events_and_differences_touch_only_what_changed() -> None:
+    """One of 1,000 instances changes again and again. Neither applying the event nor comparing two snapshots may copy
+    all of them.
+    """
     mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item(f"i{number}", 0, 1) for number in range(1000)], 1)
 
@@ -90,6 +98,9 @@ def test_events_and_differences_touch_only_what_changed() -> None:
 
 
 def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
+    """While an old snapshot is held, "a" changes about 200 times, and as many other keys come and go. Its memory must
+    not grow with that.
+    """
     mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item("a", 0, 1)], 1)
     snapshot = mirror.snapshot
@@ -102,6 +113,7 @@ def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
 
 
 def test_unused_snapshots_are_freed() -> None:
+    """The mirror has to update every snapshot that is still in use. Of these 19, only the last one is."""
     mirror = InstanceMirror(Sandbox().client(), "s")
     for revision in range(1, 20):
         mirror.apply([event("a", revision, revision)], revision)
@@ -112,12 +124,16 @@ def test_unused_snapshots_are_freed() -> None:
 
 
 def test_equal_instances_are_parsed_once() -> None:
+    """Parsing is cached, so an equal stored key gives the same object. The same key at another revision does not."""
     one = parse_instance(item("a", 1, 1))
     assert one is parse_instance(item("a", 1, 1))
     assert one is not parse_instance(item("a", 1, 2))
 
 
 def test_a_reader_waits_until_a_revision_is_applied() -> None:
+    """Another thread reads an old snapshot in the middle of an update, before the snapshot has saved the old value of
+    "a". It must still get the old address.
+    """
     mirror = InstanceMirror(Sandbox().client(), "s")
     mirror.replace([item("a", 0, 1)], 1)
     snapshot = mirror.snapshot

@@ -1,6 +1,11 @@
 """Thread safety: a second thread uses the object before each instruction of its module in turn.
 
 This deterministically covers every point at which the interpreter may switch threads.
+
+`at_each_switch(other, modules, work, theirs)` runs `work` once for each instruction that it executes in `modules`, and
+runs `theirs` in the thread `other` at that instruction. The loop's body follows each round. `at_each_switch_halfway`
+makes the same call in both threads, so that both have prepared their request before either is sent. It yields how many
+calls were made in the round.
 """
 
 from __future__ import annotations
@@ -95,8 +100,12 @@ def at_each_switch_halfway(
 
 
 def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolExecutor) -> None:
-    """Regression: one thread searched the list of guards while others removed from it, causing an `IndexError` and a
-    lock that was renewed forever."""
+    """While one thread takes and releases two permits, another enters a block of the same semaphore object. Each must
+    release only its own.
+
+    Regression: one thread searched the list of guards while others removed from it, causing an `IndexError` and a lock
+    that was renewed forever.
+    """
     sandbox = Sandbox()
     pool = Semaphore(sandbox.client(), "pool", 10)
 
@@ -115,6 +124,9 @@ def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolEx
 
 
 def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: ThreadPoolExecutor) -> None:
+    """The lock is acquired twice for one owner, and two threads release it at the same time. Both releases must count,
+    so that the lock is free.
+    """
     stock = RLock(Sandbox().client(), "stock", owner="order-42")
     stock.acquire()
     stock.acquire()
@@ -130,7 +142,11 @@ def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: T
 
 @pytest.mark.slow
 def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
-    """Regression: both threads saw one remaining receipt, and one of them got an `IndexError`."""
+    """Two threads put a job through one queue object, and each job must be stored once.
+
+    Regression: both saw the one spare receipt, the key that makes a put safe to retry, and one of them got an
+    `IndexError`.
+    """
     mails: list[Queue] = []
 
     def make(client: Any) -> Work:
@@ -143,6 +159,9 @@ def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
 
 @pytest.mark.slow
 def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
+    """Two threads take a token through one object. The bucket holds 10 and practically never refills, so each call must
+    leave one fewer.
+    """
     limits: list[RateLimit] = []
 
     def make(client: Any) -> Work:
@@ -185,7 +204,11 @@ def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.Mo
 
 
 def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> None:
-    """Regression: this raised an `AttributeError` on None."""
+    """Another thread closes the cache at each point of opening, reading and closing it. The read must return the value
+    or raise `ClosedError`.
+
+    Regression: it raised an `AttributeError` on None.
+    """
     with coord.connect("memory://") as client:
         client.put("settings/level", "7")
         settings = client.cache("settings/", prefix=True)
@@ -199,6 +222,9 @@ def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> 
 
 
 def test_a_weak_table_may_grow_while_its_keys_are_listed(other: ThreadPoolExecutor) -> None:
+    """Another thread adds a key at each point of `live_keys`. Plain iteration would raise "dictionary changed size
+    during iteration".
+    """
     first = threading.Event()
     added = threading.Event()
     table = weakref.WeakKeyDictionary({first: 0})

@@ -1,4 +1,8 @@
-"""The background task of live views. The views themselves are tested with their recipes."""
+"""The background task of live views. The views themselves are tested with their recipes.
+
+A `FollowTask` calls its follower's `next` in a loop. The fake `Follower` calls its attribute `then` in that step, and
+then raises `ClosedError`, as a closed watch does.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +75,7 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
 
 
 def test_a_watch_closed_by_others_is_a_failure() -> None:
+    """The watch ends although nobody has called `close` on the task, so the error must escape."""
     follower: Any = Follower()
     following = FollowTask(follower)
     backend: Any = None

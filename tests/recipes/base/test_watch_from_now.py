@@ -2,6 +2,18 @@
 
 A waiter reads, waits for the confirmation of its watchers, reads again if the store has moved, and waits for events.
 The clock only advances while a call has nothing else to do, so one that returns at its start time has missed nothing.
+
+`blocked.call` is a call of `client` that has to wait, for example for a lock that `other` holds, and `blocked.release`
+ends its wait. `prepare` builds that pair for one recipe. `at(client, moment, action)` runs an action at one `Moment` of
+the steps above, and `client.script`, a `ScriptedHub`, sets faults of the watch. `finish_without_delay` makes the call,
+and asserts that no time passed and that every action ran.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `server.machine.revision` is the store's revision, which grows with each write.
 """
 
 from __future__ import annotations
@@ -178,6 +190,9 @@ def delete_keys_of(client: ScriptedBackend, other: DirectBackend) -> None:
 @pytest.mark.parametrize("moment", Moment)
 @pytest.mark.parametrize("fault", ["none", "reversed confirmations", "proxy"])
 def test_a_release_ends_the_wait(client: ScriptedBackend, blocked: Blocked, moment: Moment, fault: str) -> None:
+    """The release comes at each moment of setting up the watch. It must also be seen if the watchers are confirmed in
+    reverse order, or by a proxy whose confirmations carry an outdated revision.
+    """
     client.script.reverse = fault == "reversed confirmations"
     client.script.proxy = fault == "proxy"
 
@@ -192,6 +207,9 @@ def test_a_release_ends_the_wait(client: ScriptedBackend, blocked: Blocked, mome
 def test_a_release_ends_the_wait_although_the_stream_is_cut(
     client: ScriptedBackend, other: DirectBackend, prepare: Prepare, blocked: Blocked, moment: Moment, compacts: bool
 ) -> None:
+    """The release happens while the watch is disconnected. With `compacts`, its event is also gone from the history, so
+    the waiter has to read the keys again.
+    """
 
     def cut_and_release() -> None:
         for watcher in client.script.watchers.values():
@@ -216,6 +234,9 @@ def test_a_release_ends_the_wait_although_the_stream_is_cut(
 def test_a_waiter_whose_key_is_deleted_joins_again(
     client: ScriptedBackend, other: DirectBackend, blocked: Blocked, moment: Moment
 ) -> None:
+    """The waiter's own key is deleted while it sets up its watch. By the time it blocks, it must have created a new
+    one, which `release` asserts. A ticket is the client's record of such a key.
+    """
 
     def release() -> None:
         (ticket,) = tickets(client)
@@ -232,6 +253,9 @@ def test_a_waiter_whose_key_is_deleted_joins_again(
 def test_a_party_whose_key_is_deleted_fails(
     client: ScriptedBackend, other: DirectBackend, blocked: Blocked, moment: Moment
 ) -> None:
+    """Unlike the waiter for a lock, a party at a barrier does not join again. It must notice the deletion immediately,
+    instead of waiting for its timeout.
+    """
     at(client, moment, lambda: delete_keys_of(client, other))
     with pytest.raises(LeaseLost):
         finish_without_delay(client, blocked.call)
@@ -241,6 +265,8 @@ def test_a_party_whose_key_is_deleted_fails(
 def test_a_barrier_breaks_if_an_earlier_party_dies(
     client: ScriptedBackend, other: DirectBackend, moment: Moment
 ) -> None:
+    # The stored state of a barrier at which one of three parties is waiting. Deleting its key "1-1" stands for its
+    # death.
     root = b"coord/cyclic-barriers/step/"
     commit(other, Put(root + b"round", b"round 1: 1 of 3"), Put(root + b"1-1", b"waits in round 1 as 0"))
 
@@ -251,6 +277,7 @@ def test_a_barrier_breaks_if_an_earlier_party_dies(
 
 @pytest.mark.parametrize("moment", Moment)
 def test_a_waiter_notices_that_its_job_has_died(client: ScriptedBackend, other: DirectBackend, moment: Moment) -> None:
+    """While the waiter sets up its watch, a consumer takes the job and rejects it for good."""
     reports = Queue(other, "reports")
     job_id = reports.put("job")
     waiter = Queue(client, "reports")
@@ -264,7 +291,9 @@ def test_a_waiter_notices_that_its_job_has_died(client: ScriptedBackend, other: 
 def test_old_events_from_a_lagging_member_are_ignored(
     client: ScriptedBackend, other: DirectBackend, prepare: Prepare
 ) -> None:
-    """The first call leaves deletions in the history, of keys that the second one uses again."""
+    """The same call blocks twice. The second time, its watch is served by a member that lags, and replays the deletions
+    from the first time, of keys that are now in use again. They must neither end the wait nor cause another watch.
+    """
     watchers = []
     for lag in (0, 1000):
         blocked = prepare(client, other)
@@ -284,6 +313,10 @@ def test_old_events_from_a_lagging_member_are_ignored(
 
 @all_blocking_calls
 def test_only_a_store_that_has_moved_costs_a_request(monkeypatch: pytest.MonkeyPatch, prepare: Prepare) -> None:
+    """If the watch is confirmed at the revision of the first read, nothing was missed. Any other revision costs exactly
+    one more read.
+    """
+
     def count_requests(*, moves: bool, lag: int = 0) -> int:
         """Count the requests of a blocked call. If `moves`, an unrelated write precedes the watch's confirmation."""
         sandbox = sandbox_with_wall_clock(monkeypatch)
@@ -303,12 +336,14 @@ def test_only_a_store_that_has_moved_costs_a_request(monkeypatch: pytest.MonkeyP
 
 
 def test_the_read_of_a_lock_returns_its_position(client: ScriptedBackend, other: DirectBackend) -> None:
+    """The holder releases before the watch is confirmed. The one read that follows must be enough to enter the lock."""
     holder = Lock(other, "lock").acquire()
     at(client, Moment.BEFORE_CONFIRMATION, holder.release)
 
     with Lock(client, "lock"):
         _join, read = client.requests
 
+    # The read is a transaction whose `then` branch runs if nothing has changed.
     assert not read.then, "the queue is read although nothing has changed"
 
 
@@ -343,6 +378,9 @@ def test_a_cancellation_leaves_nothing(client: ScriptedBackend, blocked: Blocked
 @all_blocking_calls
 @pytest.mark.parametrize("step", ["confirmation", "read"])
 def test_a_timeout_leaves_nothing(client: ScriptedBackend, blocked: Blocked, step: str) -> None:
+    """The deadline passes while the server does not confirm the watch, or just before the read that follows the
+    confirmation.
+    """
     deadline = client.now() + TIMEOUT
     if step == "confirmation":
         client.script.silent = True
@@ -361,7 +399,12 @@ def test_a_timeout_leaves_nothing(client: ScriptedBackend, blocked: Blocked, ste
 )
 @pytest.mark.parametrize("step", ["confirmation", "read"])
 def test_a_lost_lease_ends_the_wait(client: ScriptedBackend, blocked: Blocked, step: str) -> None:
-    """A party that leaves a double barrier and a waiter for a job have no key, so their leases do not matter."""
+    """The lease is lost while the server does not confirm the watch, or while the read fails. The call must raise
+    immediately.
+
+    A party that leaves a double barrier and a waiter for a job are left out. They have no key, so their leases do not
+    matter.
+    """
 
     def end_lease() -> None:
         for session in client.sessions():
