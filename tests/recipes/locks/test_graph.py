@@ -1,4 +1,14 @@
-"""The wait graph: which keys are queue entries, who waits for whom, and which cycles are deadlocks."""
+"""The wait graph: which keys are queue entries, who waits for whom, and which cycles are deadlocks.
+
+`lock("n", "ABC")` is a lock that A holds, and for which B and C wait in that order. In `rwlock`, lowercase letters are
+readers, and `semaphore` also takes the number of permits. `edges` returns each waiter with those it waits for, and
+`cycles` the waiters of each deadlock, all in uppercase.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `server.machine.revision` is the store's revision, which grows with each write.
+"""
 
 from __future__ import annotations
 
@@ -76,10 +86,16 @@ def cycles(*locks: LockState) -> list[str]:
     ],
 )
 def test_keys_that_only_resemble_contenders(key: bytes, lease: int) -> None:
+    """A contender's key is ``<name>/<lease in hex>``, optionally with ``-<number>``, and is attached to that lease.
+    These have no lease or another one, lack the name, have a malformed ending, or belong to a latch.
+    """
     assert wait_queue_of(KeyValue(key, lease=lease)) is None
 
 
 def test_who_waits_for_whom() -> None:
+    """A waiter waits for the nearest entry ahead that conflicts with it. A writer waits for all readers directly ahead,
+    and the first waiter of a semaphore for its holders.
+    """
     assert edges(lock("n", "ABC")) == [("B", "A"), ("C", "B")]
     assert edges(rwlock("n", "abC")) == [("C", "BA")]
     assert edges(rwlock("n", "AbcD")) == [("B", "A"), ("C", "A"), ("D", "CB")]
@@ -103,6 +119,9 @@ def test_a_cycle_through_a_waiter_that_holds_nothing_there() -> None:
 
 
 def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
+    """A and B hold the two permits, and C waits for one while it holds the lock "c". If only A waits for "c", B can
+    still release its permit.
+    """
     assert cycles(semaphore("s", 2, "ABC"), lock("c", "CA")) == [], "holder B is not blocked"
     assert cycles(semaphore("s", 2, "ABC"), lock("c", "CAB")) == ["AC"]
 
@@ -116,6 +135,9 @@ def test_str_of_a_wait() -> None:
 
 
 def test_it_is_read_at_one_revision() -> None:
+    """The graph of "shop/" has the three kinds of locks under that prefix, and neither "other" nor the application's
+    keys.
+    """
     sandbox = Sandbox()
     client = sandbox.client()
     with Lock(client, "shop/a"), RWLock(client, "shop/b").read(), Semaphore(client, "shop/c", 2), Lock(client, "other"):
@@ -142,6 +164,8 @@ def test_it_is_read_at_one_revision() -> None:
 def test_an_owner_without_metadata_is_identified_by_its_lease() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
+
+    # A holder as Go's mutex stores it: the key names its lease, and the value is empty.
     sandbox.server.grant(0x1F, 60)
     sandbox.server.txn(Txn(then=(Put(b"shop/1f", b"", 0x1F),)))
     (state,) = run_blocking(read_graph(client, "shop", None)).locks
@@ -165,6 +189,9 @@ def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All pages of a graph are read at the revision of the first. Once that is compacted, the read must start over at
+    the current one.
+    """
     monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 1)
 
     sandbox = Sandbox()
@@ -190,6 +217,7 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("stored", [b"many", b'{"limit":1,"permits":7}'])
 def test_a_holder_with_invalid_permits_is_still_listed(stored: bytes) -> None:
+    """The value of a holder's key is overwritten with garbage, or with more permits than its limit."""
     sandbox = Sandbox()
     client = sandbox.client()
     pool = Semaphore(client, "pool", 2)

@@ -1,4 +1,15 @@
-"""The blocking lock, on the in-process backend."""
+"""The blocking lock, on the in-process backend.
+
+Holders and waiters, together called contenders, each have a key ``stock/<lease in hex>-<number>``, and the oldest one
+holds the lock. `keys(sandbox)` lists them. A guard is what `acquire` returns.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +66,9 @@ def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition(kind: Any
 
 
 def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The caller was paused between getting the lease and using it."""
+    """The caller is paused between getting its lease and reserving a key with `ticket`. Meanwhile the client retires
+    the lease as idle, so the acquisition must start over with a new one.
+    """
     client = Sandbox().client()
     ticket = client.ticket
 
@@ -95,6 +108,7 @@ def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(mon
 
 
 def test_a_waiter_finds_its_predecessor_when_it_joins() -> None:
+    """The request that creates the waiter's key also returns the key ahead, so no read precedes the wait."""
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     waiter = sandbox.client()
@@ -117,6 +131,7 @@ def test_it_is_not_reentrant() -> None:
 
 
 def test_release_twice_raises() -> None:
+    """The second release must not free the lock of the next holder, which is in the same client."""
     sandbox = Sandbox()
     client = sandbox.client()
     held = Lock(client, "stock").acquire()
@@ -140,7 +155,8 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
     held.release()
     assert keys(sandbox) == [held.key]
 
-    sandbox.clock.advance(1.01)  # the caller's own timeout has expired
+    # The keeper takes over after 1 s.
+    sandbox.clock.advance(1.01)
     client.keep()  # runs the client's background work
     assert keys(sandbox) == []
 
@@ -156,6 +172,7 @@ def test_a_lock_stays_held_if_the_result_of_acquire_is_discarded() -> None:
     assert keys(sandbox) == [key]
 
     with pytest.raises(NotOwner, match="held by this process through a different object"):
+        # Another object cannot release it, and the error says why.
         Lock(client, "stock").release()
     with pytest.raises(NotOwner, match="not held by this caller"):
         Lock(client, "never acquired").release()
@@ -176,6 +193,7 @@ def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_s
     assert held is not None
     assert kept is not None
 
+    # Leaving this block closes the client, which ends the lock if it was not released.
     with kept:
         if end == "release":
             assert held.release()
@@ -187,6 +205,7 @@ def test_an_acquired_lock_keeps_its_client_alive_until_it_ends(end: str, coord_s
 
 
 def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
+    """The block is entered but never left, and nothing refers to the lock, so it is garbage-collected immediately."""
     sandbox = Sandbox()
     client = sandbox.client()
     with pytest.warns(RuntimeWarning, match="Lock 'stock' is released, because .* was abandoned"):
@@ -196,6 +215,7 @@ def test_an_abandoned_block_releases_the_lock_and_warns() -> None:
 
 
 def test_a_guard_that_was_held_too_long_is_collected_without_a_warning() -> None:
+    """The guard is never released, but `max_hold` has already ended it, so there is nothing left to warn about."""
     sandbox = Sandbox()
     client = sandbox.client()
 
@@ -243,12 +263,15 @@ def test_a_timeout_leaves_no_key() -> None:
         Lock(second, "stock", timeout=3).acquire()
 
     assert sandbox.clock.now() == pytest.approx(before + 3)
+
+    # Only the holder's key is left.
     assert keys(sandbox) == [held.key]
     assert caught.value.name == "stock"
     assert isinstance(caught.value, TimeoutError)
 
 
 def test_without_a_timeout_it_waits_forever() -> None:
+    """`timeout=None` overrides the lock's own timeout, and by default a lock has none."""
     sandbox = Sandbox()
     _held = Lock(sandbox.client(), "stock").acquire()
     lock = Lock(sandbox.client(), "stock", timeout=3)
@@ -273,6 +296,8 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
 
     client.keep()  # runs the client's background cleanup
     assert keys(sandbox) == []
+
+    # A ticket is the client's record of a key that it may still have to delete.
     assert not client.keeper.tickets
 
 
@@ -283,6 +308,9 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     "key", [b"stock/config", b"stock/a/694d7a1f72b64ed0", b"stock/", b"stock/UPPER", b"stock/1-2-3", b"stock/12"]
 )
 def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -> None:
+    """An application or a nested lock name has stored a key under the lock's name. It is older than the caller's key,
+    but is not a contender.
+    """
     sandbox = Sandbox()
     sandbox.server.txn(Txn(then=(Put(key),)))
     client = sandbox.client()
@@ -294,6 +322,7 @@ def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -
 
 
 def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> None:
+    """The key directly ahead of the second client is application data. It must look further, and find the holder."""
     sandbox = Sandbox()
     held = Lock(sandbox.client(), "stock").acquire()
     sandbox.server.txn(Txn(then=(Put(b"stock/config"),)))
@@ -355,6 +384,7 @@ def test_an_unreachable_server_is_not_reported_as_contention(monkeypatch: pytest
     def refuse(_duty: object) -> None:
         raise Unavailable(REFUSED)
 
+    # `_do` executes the keeper's requests, so the client never gets a lease.
     monkeypatch.setattr(client, "_do", refuse)
 
     with pytest.raises(CallTimeout) as caught:
@@ -376,6 +406,8 @@ def test_the_holder_is_named(timeout: float) -> None:
     assert error.name == "stock"
     assert error.host == socket.gethostname()
     assert error.pid == os.getpid()
+
+    # A plausible Unix time. The message shows it as a date, which begins with "20".
     assert error.since > 1_600_000_000
     assert error.holder == f"{threading.current_thread().name} on {error.host} (pid {error.pid})"
     assert str(error).startswith(
@@ -398,6 +430,9 @@ def test_a_holder_without_valid_metadata_is_not_named(value: bytes) -> None:
 
 
 def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a timeout, the waiter reads the holder's key to name it in the error. That read is refused, so the message
+    names nobody.
+    """
     sandbox = Sandbox()
     waiter = sandbox.client()
 
@@ -411,6 +446,9 @@ def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkey
 
 @pytest.mark.parametrize(("failures", "error"), [(11, LockTimeout), (100, CallTimeout)])
 def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failures: int, error: type) -> None:
+    """The lock is free, but requests fail until the deadline. One more read then decides the error: `LockTimeout` if
+    the server responds to it, and `CallTimeout` if it does not.
+    """
     client = Sandbox().client()
 
     # Each failure costs a pause of 0.1 s. After 11 the server responds again, and after 100 it is too late.

@@ -1,4 +1,7 @@
-"""The limit on the holding time, and labels, for every kind of lock."""
+"""The limit on the holding time, and labels, for every kind of lock.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,7 @@ def test_the_lock_is_lost_and_freed_unless_it_is_extended(kind: str) -> None:
     sleep(client, 19)
     held.check()
 
+    # Now 21 s have passed since the extension.
     sleep(client, 2)
     assert held.lost
     assert client.sandbox.server.keys(b"") == []
@@ -70,6 +74,7 @@ def test_nested_acquisitions_share_one_timer() -> None:
 
 
 async def test_an_asyncio_block_is_cancelled() -> None:
+    """The block would wait forever. After `max_hold` it is cancelled, and raises `LockLost`."""
     with pytest.raises(LockLost, match="overdue"):
         async with coord.aio.connect("memory://") as client, client.lock("stock", max_hold=0.2):
             await asyncio.Event().wait()

@@ -1,4 +1,15 @@
-"""Multi-name locks, blocking and asyncio, on the in-process backend."""
+"""Multi-name locks, blocking and asyncio, on the in-process backend.
+
+`Locks` takes one lock for each name, in sorted order. A fence is the revision at which a key was created, so it shows
+that order. `keys(sandbox)` lists the keys of the locks "a", "b" and "c".
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+- `server.machine.revision` is the store's revision, which grows with each write.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +44,8 @@ def test_all_of_them_are_held_and_released() -> None:
 
         assert Lock(other, "a").acquire(blocking=False) is False
         assert Lock(other, "b").acquire(blocking=False) is False
+
+        # The default lease lasts 10 s, less a safety margin.
         assert 9 < held.remaining() <= 10
 
     assert keys(sandbox) == []
@@ -46,6 +59,8 @@ def test_a_caller_that_does_not_wait_writes_nothing_if_one_is_held() -> None:
 
     with Lock(sandbox.client(), "b") as held:
         assert Locks(sandbox.client(), "a", "b").acquire(blocking=False) is False
+
+        # The last write is still the one that created the holder's key. Not even the free "a" was taken.
         assert sandbox.server.machine.revision == held.fence
 
 
@@ -61,6 +76,7 @@ def test_names_are_merged_and_ordered() -> None:
 
 
 def test_no_lock_is_kept_if_one_cannot_be_acquired() -> None:
+    """Another client holds "b". Both with and without waiting, the failed call must leave no key for "a"."""
     sandbox = Sandbox()
     busy = Lock(sandbox.client(), "b").acquire()
     client = sandbox.client()
@@ -134,6 +150,7 @@ def test_an_abandoned_block_releases_all_locks() -> None:
 
 @pytest.mark.parametrize("names", [(), ("",), ("a", ""), tuple(str(number) for number in range(101))])
 def test_names_that_are_invalid(names: tuple[str, ...]) -> None:
+    """No name, an empty name, or more than the limit of 100."""
     client: DirectBackend = Sandbox().client()
     with pytest.raises(UsageError):
         Locks(client, *names)

@@ -1,4 +1,9 @@
-"""The read/write lock, blocking and asyncio, on the in-process backend."""
+"""The read/write lock, blocking and asyncio, on the in-process backend.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
 
 def test_contenders_report_their_mode_and_whether_they_hold() -> None:
     # A queue of two readers, a writer and another reader.
+    # The keys have the form coord/rwlocks/<name>/<r or w>/<lease>-<number>, and are ordered by their revisions.
     items = [
         KeyValue(b"coord/rwlocks/n/%s/1-%d" % (kind, revision), b"", revision, revision, 1, 1)
         for revision, kind in enumerate(b"r r w r".split(), 5)

@@ -1,4 +1,13 @@
-"""The semaphore, blocking and asyncio, on the in-process backend."""
+"""The semaphore, blocking and asyncio, on the in-process backend.
+
+`Semaphore(client, name, limit)` takes one permit, or `weight` of them. The limit belongs to each caller, so callers of
+one name may disagree about it.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +53,9 @@ def test_the_number_of_requests_for_a_permit() -> None:
 
 
 def test_waiting_for_a_second_permit_is_not_reported_as_a_deadlock(caplog: pytest.LogCaptureFixture) -> None:
+    """A thread that waits for a lock that it holds itself is warned after 3 s. Here it waits for 4 s, but with two
+    permits, another holder could let it in.
+    """
     sandbox = Sandbox()
     pool = Semaphore(sandbox.client(), "pool", 2)
 
@@ -68,6 +80,10 @@ def test_each_caller_enters_within_its_own_limit() -> None:
 
 @pytest.mark.parametrize("limit", [5, 50])
 def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
+    """One permit is taken, and a waiter needs both. A later caller would fit within its own higher limit, but must
+    queue behind the waiter. Limits above 8 use another way of watching the queue.
+    """
+
     def overtake() -> None:
         with pytest.raises(LockTimeout):
             Semaphore(sandbox.client(), "pool", limit, timeout=1).acquire()
@@ -92,6 +108,8 @@ def test_permits_must_fit_into_the_limit(weight: int) -> None:
 
 def test_unrelated_keys_take_no_permit() -> None:
     sandbox = Sandbox()
+
+    # A foreign key among those of the holders and waiters.
     sandbox.server.put(b"coord/semaphores/pool/places/config", b"")
     pool = Semaphore(sandbox.client(), "pool", 1)
 
