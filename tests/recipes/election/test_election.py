@@ -1,4 +1,17 @@
-"""The blocking election, on the in-process backend."""
+"""The blocking election, on the in-process backend.
+
+Each candidate has a key under "cron/", which `keys(sandbox)` lists, and the oldest one leads. Its term is the revision
+at which that key was created. `OtherCandidate` adds another client's candidate. `transitions` keeps campaigning, and
+reports the role at intervals and whenever it changes.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+- `client.lose()` makes the client give up its leases, as after an outage.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +39,9 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 
 @pytest.mark.parametrize("continuous", [False, True])
 def test_each_campaign_has_its_own_time(monkeypatch: pytest.MonkeyPatch, continuous: bool) -> None:
-    """Each campaign stores the time at which it began, not that of the first campaign."""
+    """The first term ends because the clock jumps by 60 s, past its lease. The automatic second campaign, of
+    `transitions` or of `leader_only`, must store its own start time, and not that of the first.
+    """
     client = client_of(sandbox := Sandbox())
     election = Election(client, "cron")
     times = list[float]()
@@ -99,6 +114,7 @@ def test_a_loss_raises_leadership_lost_at_the_end_of_the_block() -> None:
     sandbox = Sandbox()
     client = client_of(sandbox)
 
+    # The helper loses the lease inside a `lead` block, and then leaves the block normally.
     with pytest.raises(LeadershipLost) as caught:
         lead_until_lost(client)
 
@@ -118,6 +134,9 @@ def lead_until_lost(client: Client) -> None:
 
 
 def test_the_store_refuses_a_proclamation_of_a_former_leader() -> None:
+    """The leader's key is deleted without its knowledge. Proclaiming a new value must fail, and must not create the key
+    again.
+    """
     sandbox = Sandbox()
     election = Election(client_of(sandbox), "cron")
     leader = election.campaign("a")
@@ -131,6 +150,9 @@ def test_the_store_refuses_a_proclamation_of_a_former_leader() -> None:
 
 
 def test_resigning_sets_lost_before_the_key_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The old leader's threads must learn of the end before a successor can be elected. `withdraw` deletes the key, so
+    at its start `ended` must be set while the key still exists.
+    """
     sandbox = Sandbox()
     client = client_of(sandbox)
     leader = Election(client, "cron").campaign("a")
@@ -156,6 +178,7 @@ def test_an_election_that_does_not_lead_cannot_proclaim_or_resign() -> None:
 
 
 def test_an_election_remembers_the_leadership_that_it_won() -> None:
+    """The result of `campaign` is discarded, and the election object resigns in its place."""
     sandbox = Sandbox()
     election = Election(client_of(sandbox), "cron")
 
@@ -214,6 +237,7 @@ def reports_of(election: Election, *, until: int, **arguments: Any) -> list[Role
 
 
 def test_a_leader_reports_at_half_the_ttl() -> None:
+    """The first report comes immediately, and the other two after 5 s each."""
     sandbox = Sandbox()
     before = sandbox.clock.now()
 
@@ -291,6 +315,8 @@ def test_a_leader_only_function_runs_again_after_a_loss() -> None:
         return "done"
 
     assert job() == "done"
+
+    # Each call ran in a new and later term.
     assert terms == sorted(set(terms))
     assert len(terms) == 4
     assert keys(sandbox) == []
@@ -310,6 +336,10 @@ def test_an_exception_of_the_function_ends_the_call() -> None:
 
 
 def test_an_unrelated_not_owner_error_is_not_taken_for_a_loss() -> None:
+    """After a resignation, `NotOwner` makes the function run again. Here the leadership is intact, so the error must
+    reach the caller.
+    """
+
     @Election(client_of(Sandbox()), "cron").leader_only
     def job(leader: Leadership) -> None:
         raise NotOwner("of something else")
@@ -329,6 +359,9 @@ class InlineClient(DirectBackend):
 @pytest.mark.usefixtures("sigterm")
 @pytest.mark.parametrize("control", ["start", "run"])
 def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The function fails nine times, each time in a new term, and then returns. `InlineClient` runs the background task
+    inside `start`. Each pause is random, between half of its limit and the limit.
+    """
     sandbox = Sandbox()
     client = InlineClient(sandbox, 1)
     calls = list[tuple[float, int]]()
@@ -355,6 +388,7 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
 
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
+    """`InlineClient` runs the background task inside `start`, so its result or error is visible immediately."""
     client = InlineClient(Sandbox(), 1)
     led = list[Leadership]()
 

@@ -21,6 +21,8 @@ def test_the_block_leads_and_resigns(client: coord.Client) -> None:
 
     with election as leader:
         assert election.leading is leader
+
+        # A nested block is a second candidate, which does not wait with timeout=0.
         with pytest.raises(coord.LockTimeout), election:
             pass
 
@@ -43,6 +45,9 @@ def test_leaving_the_block_reports_a_loss(client: coord.Client) -> None:
 
 
 def test_leaving_the_block_does_not_end_the_term_of_another_thread(client: coord.Client) -> None:
+    """Two threads share one election object. The first resigns inside its block, and the second is elected. The end of
+    the first block must not resign for the second.
+    """
     election = client.election("cron")
 
     with election as first:
