@@ -1,4 +1,13 @@
-"""The barrier, on the in-process backend. The simulation covers concurrency and most faults."""
+"""The barrier, on the in-process backend. The simulation covers concurrency and most faults.
+
+As in `threading.Barrier`, a party is one of the callers that wait for each other, and `wait` returns its position.
+`sandbox_with_a_waiting_party()` stores the first of two parties, with the key "1-1".
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +53,9 @@ def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
 
 @pytest.mark.parametrize(("method", "stays_broken"), [("abort", True), ("reset", False)])
 def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool) -> None:
+    """Both make the waiting party fail. After `abort` the barrier stays broken, and after `reset` it is ready for a new
+    round.
+    """
     sandbox = Sandbox()
     client = sandbox.client()
     other = Barrier(sandbox.client(), "step", 2)
@@ -69,6 +81,9 @@ def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
 
 
 def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
+    """A party that times out has to break the round, but cannot reach the server. It cannot know whether the other
+    party has completed the round in the meantime.
+    """
     client = Sandbox().client()
 
     # Once the party waits, every request fails.
@@ -78,6 +93,7 @@ def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
 
 
 def test_a_failing_action_breaks_the_barrier() -> None:
+    """The caller is the second of two parties, so it runs the action, which divides by zero."""
     barrier = Barrier(sandbox_with_a_waiting_party().client(), "step", 2, lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         barrier.wait()

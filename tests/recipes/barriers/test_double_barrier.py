@@ -1,4 +1,13 @@
-"""The double barrier, on the in-process backend. The simulation covers concurrency and most faults."""
+"""The double barrier, on the in-process backend. The simulation covers concurrency and most faults.
+
+A group of parties enters together and leaves together: both calls wait for the others. Each party has a key under
+`ROOT`.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.lose()` makes the client give up its leases, as after an outage.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +51,7 @@ def test_entering_and_leaving_wait_for_the_group() -> None:
 
 
 def test_an_exception_leaves_without_waiting() -> None:
+    """The caller completes a group of two, whose other party never leaves. A normal exit would wait for it forever."""
     sandbox = Sandbox()
     sandbox.server.put(ROOT + b"1-1", b"waits for 2")  # another party
 

@@ -1,4 +1,10 @@
-"""The event, on the in-process backend."""
+"""The event, on the in-process backend.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +17,7 @@ from tests.support.direct_backend import Sandbox
 
 @pytest.mark.parametrize("timeout", [0, 3])
 def test_an_unreachable_server_is_not_reported_as_a_clear_event(timeout: float) -> None:
+    """Every request fails. Returning False would claim that the event is not set, which the client cannot know."""
     client = Sandbox().client()
     client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):

@@ -1,4 +1,11 @@
-"""The latch, on the in-process backend. The simulation covers concurrency and lost responses."""
+"""The latch, on the in-process backend. The simulation covers concurrency and lost responses.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `lose_responses(client, applied, ...)` drops the response to one write for each boolean, which says whether the server
+  applies that write. With `skip=`, that many writes succeed first. `then=` runs before the client can retry.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +19,9 @@ from tests.support.direct_backend import Sandbox
 
 
 def test_a_different_initial_count_is_rejected() -> None:
+    """The latch was started with a count of 3, of which 2 remain. An object that expects an initial count of 2 is
+    refused, and leaves no key.
+    """
     sandbox = Sandbox()
     Latch(sandbox.client(), "ready", 3).count_down()
     other = Latch(sandbox.client(), "ready", 2)
@@ -24,6 +34,9 @@ def test_a_different_initial_count_is_rejected() -> None:
 
 
 def test_a_receipt_that_a_late_request_creates_again_proves_nothing() -> None:
+    """`count_down` first creates a receipt, a key that its decrement then marks, so that a retry can tell whether it
+    was applied. A receipt that was created again has lost that mark. Trusting it would count down twice.
+    """
     sandbox = Sandbox()
     client = sandbox.client()
 
