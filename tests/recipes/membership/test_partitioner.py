@@ -1,4 +1,15 @@
-"""The partitioner: shard assignment, and both APIs on the in-process backend."""
+"""The partitioner: shard assignment, and both APIs on the in-process backend.
+
+The members of a group divide numbered shards among themselves, and own each through a key. `join_group(sandbox,
+number)` adds a member to a group of 4 shards, and returns its partitioner and a `Member`. Background tasks do not run
+by themselves: `catch_up(partitioner)` processes its events and rebalances, and `member.release()` runs the pending
+`on_release` callbacks and gives up those shards.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +44,9 @@ def moved(before: dict[int, str], after: dict[int, str]) -> int:
 
 
 def test_shares_are_equal_and_few_shards_move() -> None:
+    """`assign_shards(members, owners, shards)` maps each shard to a member, given the current owners. It is checked on
+    300 random groups, through four changes of membership each.
+    """
     rng = random.Random(7)
     for _ in range(300):
         shards = rng.choice((1, 5, 16, 64))
@@ -52,6 +66,8 @@ def test_shares_are_equal_and_few_shards_move() -> None:
             assert max(counts) - min(counts) <= 1
 
             # Apart from the shards of members that left, only about the surplus of the others moves.
+            # `least` is how many shards the remaining members must give up, given that the remainder of the division
+            # may stay where it is.
             has = Counter(owner for owner in owners.values() if owner in members)
             least = sum(max(0, count - shards // len(members)) for count in has.values()) - shards % len(members)
             gone = sum(owner not in members for owner in owners.values())
@@ -61,6 +77,8 @@ def test_shares_are_equal_and_few_shards_move() -> None:
             assert assign_shards(list(reversed(members)), owners, shards) == after, (
                 "all members must compute the same assignment"
             )
+
+            # A balanced assignment is stable.
             assert assign_shards(members, after, shards) == after
             owners = after
 
@@ -120,6 +138,9 @@ async def test_releasing_a_shard_cancels_the_task_that_works_on_it() -> None:
 
 
 def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:
+    """The first partitioner is dropped without being closed. If it stayed a member, the second would get only one of
+    the two shards.
+    """
     with coord.connect("memory://") as client:
         dropped = client.partitioner("orders", shards=2).__enter__()
         assert len(dropped.owned) == 2
@@ -152,6 +173,7 @@ def test_shards_are_released_after_the_grace_period() -> None:
 
 
 def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixture) -> None:
+    """The first member must give two of its four shards to the second, and its callback divides by zero."""
     sandbox = Sandbox()
     first, member = join_group(sandbox, 1, on_release=lambda shards: 1 // 0)
 
@@ -181,6 +203,9 @@ def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
 
 
 def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCaptureFixture) -> None:
+    """The number of shards that most members use wins, and the others own nothing. No shard of the new number is
+    claimed until all of the old one are released. `owned()` lists the old members first.
+    """
     sandbox = Sandbox()
     reported: list[int] = []
 
@@ -219,6 +244,9 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
 
 
 def test_foreign_keys_are_ignored() -> None:
+    """A member's key with an invalid value, and two malformed keys among the shards, must not take any shard from the
+    only member.
+    """
     sandbox = Sandbox()
     sandbox.server.put(GROUP + b"members/x", b"?")
     sandbox.server.put(GROUP + b"shards/4/x/1-1", b"y")
@@ -229,6 +257,9 @@ def test_foreign_keys_are_ignored() -> None:
 
 
 def test_changes() -> None:
+    """The iterator first reports the shard that is already owned. After its key is deleted, the shard is lost and
+    gained again.
+    """
     sandbox = Sandbox()
     part, _ = join_group(sandbox, 1, shards=1)
     changes = part.changes()
@@ -265,6 +296,9 @@ def plans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.slow
 def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[int]) -> None:
+    """Each claim of a shard causes an event. `plans` has an entry for each computation of the assignment, which must
+    not be repeated for each of the 500 events.
+    """
     sandbox = Sandbox()
     first, _ = join_group(sandbox, 1, shards=500)
     catch_up(first)
@@ -280,6 +314,9 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
 
 
 def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shard's key is deleted, and other events keep arriving after it. The member collects events before it
+    rebalances, but must stop collecting and claim the shard again.
+    """
     sandbox = Sandbox()
     part, member = join_group(sandbox, 1)
     catch_up(part)
@@ -312,6 +349,7 @@ class SlowClient(Client):
 
 
 def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
+    """Each claim of a `SlowClient` takes 0.1 s, so only about 20 of the 40 shards fit into the timeout of 2 s."""
     sandbox = Sandbox()
     began = sandbox.clock.now()
 
@@ -324,6 +362,7 @@ def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
 
 
 def test_long_series_of_claims_are_interrupted() -> None:
+    """A member claims shards for about 1 s at a time, so one step of its background task gets about 10 of them."""
     sandbox = Sandbox()
     first, _ = join_group(sandbox, 1, shards=40)
     second = Partitioner(SlowClient(sandbox, 2), "orders", 40).__enter__()
@@ -339,6 +378,9 @@ def test_long_series_of_claims_are_interrupted() -> None:
 
 
 def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first member leaves, so the second can claim the shards 0 and 1. `owned` reads the `state` of each shard,
+    which is patched to make those claims in the middle of that loop.
+    """
     sandbox = Sandbox()
     first, _ = join_group(sandbox, 1)
     second, _ = join_group(sandbox, 2)
