@@ -1,4 +1,15 @@
-"""Work that runs exclusively and once per period, blocking and asyncio, on the in-process backend."""
+"""Work that runs exclusively and once per period, blocking and asyncio, on the in-process backend.
+
+By default, `run` skips its function and returns None if the work is running elsewhere or was done in this period.
+`DONE` is the key that records a finished run until the period ends. `fails` raises `ValueError`, so it also marks code
+that must not be reached.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `server.expire()` deletes the leases that have run out, with their keys.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +47,7 @@ def test_not_twice_at_the_same_time() -> None:
     with mine as held:
         held.put("rows", "7")
 
+        # A block cannot be skipped, so entering it raises.
         with pytest.raises(AlreadyRunning), other:
             fails()
         assert other.run(fails) is None
@@ -74,6 +86,7 @@ def test_once_per_period_counted_from_the_beginning() -> None:
 
 
 def test_a_run_that_took_longer_than_the_period_leaves_nothing() -> None:
+    """The period counts from the start of the run, so it is over when the run ends, and nothing is recorded."""
     sandbox = Sandbox()
     unique = Unique(sandbox.client(), "sync", period=5)
 
@@ -108,6 +121,8 @@ def test_waiting_for_the_other_run_and_for_the_period() -> None:
     # During the wait, the first run ends, and then its period.
     waiter.while_waiting.append(lambda: first.__exit__(None, None, None))
     waiter.while_waiting.append(lambda: end_period(sandbox))
+
+    # When the waiter runs, its own key is the only one.
     assert waiting.run(lambda: len(keys(sandbox))) == 1
     assert not waiter.while_waiting
     assert keys(sandbox) == []
@@ -148,10 +163,12 @@ def test_a_lost_run_is_reported_and_does_not_count() -> None:
     with pytest.raises(LockLost):
         unique.run(work)
 
+    # The lost run has left no record that would block the next ten minutes.
     assert keys(sandbox) == []
 
 
 def test_without_a_response_it_is_not_skipped() -> None:
+    """Every request fails. Returning None would claim that another process does the work."""
     client = Sandbox().client()
     client.failures = [CallTimeout("late", endpoint="a:1")] * 200
     with pytest.raises(CallTimeout, match="late"):
