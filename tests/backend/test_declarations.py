@@ -1,4 +1,15 @@
-"""Declared keys are written under a live lease, rewritten if it is lost, and deleted when withdrawn."""
+"""Declared keys are written under a live lease, rewritten if it is lost, and deleted when withdrawn.
+
+The keeper is the client's background worker, and `ManualDriver` plays its clock and its server. `poll()` returns its
+new requests, `take(kind)` asserts that one of that kind is pending and returns it, `answer` gives it a result or an
+error, and `due_in()` is the time until its next work. `DONE` is a successful transaction at revision 5, and a renewal
+is answered with the remaining TTL.
+
+`declare(key, value, ttl)` returns a declaration, whose `lease` is set once the latest value is stored. `grant_lease`
+and `next_put` assert that the keeper requests a lease or a put, and `stored_declaration` completes both for the key
+"k". A put that ended with `OutcomeUnknown` may still be applied until `SERVER_REQUEST_TIMEOUT` after its deadline.
+`withdraw(value)` puts a final value before the deletion, so that watchers can tell it from a crash.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +73,7 @@ def test_a_new_lease_is_requested_if_a_put_finds_none() -> None:
 
 
 def test_failed_puts_are_repeated() -> None:
+    """Neither error is permanent, so the declaration reports none, and the put is sent again after a pause."""
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     grant_lease(driver)
@@ -113,10 +125,14 @@ def test_refused_grants_are_repeated_with_pauses() -> None:
         driver.answer(driver.take(Grant), error=PermissionDenied("no", code=7, text="no"))
         driver.clock.advance(max(0.0, driver.due_in() or 0.0))
 
+    # The pause doubles from 0.1 s up to 1 s, so 20 refusals take a little less than 20 s.
     assert 10 < driver.clock.now() - begun <= 20
 
 
 def test_a_refused_grant_is_reported_to_callers_and_repeated_for_a_declared_key() -> None:
+    """A declared key and a caller wait for the same lease. The caller gets the refusal, once, while the keeper tries
+    again for the key.
+    """
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     reported: list[object] = []
@@ -136,6 +152,9 @@ def test_a_refused_grant_is_reported_to_callers_and_repeated_for_a_declared_key(
 
 
 def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arrive() -> None:
+    """The put of "old" gets no response, and could still overwrite "new" after that has been stored. So "new" is put
+    exactly once more, when that danger has passed.
+    """
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"old", 10)
     grant_lease(driver)
@@ -180,12 +199,16 @@ def test_a_permanent_refusal_is_reported_and_the_put_is_not_repeated() -> None:
     driver.clock.advance(3)
     assert not driver.poll()
 
+    # A new value gets a new attempt.
     declaration.update(b"2")
     assert declaration.error is None
     assert next_put(driver)[1].value == b"2"
 
 
 def test_withdrawing_deletes_only_our_own_key() -> None:
+    """The deletion requires that the key still has our lease, because another process may have written it since.
+    Withdrawing twice sends only one.
+    """
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     lease = declaration.lease
@@ -222,6 +245,9 @@ def test_withdrawing_a_key_that_was_never_put_ends_immediately() -> None:
 
 
 def test_the_deletion_is_repeated_after_an_unanswered_put() -> None:
+    """The put gets no response, and could create the key again after its deletion. One acknowledged deletion therefore
+    does not end the declaration.
+    """
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     grant_lease(driver)
@@ -284,6 +310,9 @@ def test_only_one_request_is_in_flight() -> None:
 
 
 def test_the_additional_put_is_repeated_if_it_fails() -> None:
+    """After a put without a response, the keeper puts the value an additional time, in case the lost one has
+    overwritten it. That put fails, and is repeated until it succeeds.
+    """
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"old", 60)
     grant_lease(driver)
@@ -306,6 +335,9 @@ def test_the_additional_put_is_repeated_if_it_fails() -> None:
 
 
 def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None:
+    """The key is withdrawn and declared again, and the old deletion gets no response. It requires that the key is no
+    newer than the old put, so it is harmless, and the new value need not be put a second time.
+    """
     driver = ManualDriver()
     stored_declaration(driver).withdraw()
     deletion = driver.take(Commit)
@@ -331,6 +363,9 @@ def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None
 
 
 def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
+    """A deletion requires that the key is no newer than our last known put. If it finds a newer key under our own
+    lease, that is our unanswered put, and it is sent again for revisions below 10.
+    """
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     lease = grant_lease(driver)
@@ -347,6 +382,9 @@ def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
 
 
 def test_a_key_declared_again_before_its_deletion_was_sent_is_overwritten() -> None:
+    """The keeper is not polled between the withdrawal and the new declaration. Its next request is the new put, and not
+    a deletion.
+    """
     driver = ManualDriver()
     stored_declaration(driver).withdraw()
     driver.keeper.declare(b"k", b"2", 10)
@@ -362,6 +400,9 @@ def test_a_deletion_that_is_refused_permanently_is_not_repeated() -> None:
 
 
 def test_there_is_no_busy_loop_while_a_session_is_requested() -> None:
+    """An update cannot be put until the new lease is granted. The keeper must not consider it due in the meantime, or
+    it would spin.
+    """
     driver = ManualDriver()
     declaration = stored_declaration(driver)
 
@@ -399,6 +440,7 @@ def test_the_key_is_deleted_after_its_final_value_was_put() -> None:
     assert put.value == b"bye"
     driver.answer(again, key_found(b"bye", lease, 8))
 
+    # The retry found the final value at revision 8, so the deletion accepts revisions below 9.
     deletion = driver.take(Commit)
     assert isinstance(deletion.txn.then[0], Delete)
     assert deletion.txn.compares[1].operand == 9, "the first put was executed"
@@ -407,6 +449,9 @@ def test_the_key_is_deleted_after_its_final_value_was_put() -> None:
 
 
 def test_a_final_value_that_was_overwritten_is_put_again() -> None:
+    """Late puts of earlier updates overwrite the final value, twice. `key_found` is the response of a transaction that
+    found such a value under our lease. The final value must be the last one that watchers see.
+    """
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     lease = declaration.lease
@@ -437,6 +482,7 @@ def test_the_key_is_deleted_if_its_final_value_cannot_be_put(error: Exception) -
 
 
 def test_closing_waits_for_final_values() -> None:
+    """Revoking the lease deletes the key, so the keeper must not do that while the final value is in flight."""
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
@@ -452,6 +498,9 @@ def test_closing_waits_for_final_values() -> None:
 
 
 def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
+    """Closing may take 1 s, and the put of the final value fails. After 0.5 s the keeper gives up on it, so that there
+    is still time to revoke the lease.
+    """
     driver = ManualDriver()
     declaration = stored_declaration(driver)
     declaration.withdraw(b"bye")
@@ -469,6 +518,9 @@ def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
 
 
 def test_updates_are_put_at_their_pace_and_the_latest_value_wins() -> None:
+    """The last argument of `declare` is the pace: at least 2 s between two puts. `driver.wakes` counts how often the
+    keeper is woken.
+    """
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"0", 10, 2.0)
     grant_lease(driver)

@@ -1,4 +1,15 @@
-"""The keeper's ledger never drops a ticket while its key may exist."""
+"""The keeper's ledger never drops a ticket while its key may exist.
+
+A ticket records one key of a lock, an election or a queue. The tests play the caller: `begin_creation` says that the
+key's creation was sent, and `end_creation` that it was answered. `release(ticket, time)` lets the keeper delete the key
+from that time on, and `deleted` says that the caller's own deletion was acknowledged. The ticket's owner is NOBODY once
+it is dropped. With `again=True`, a ticket may reuse an earlier key; `next_key` returns the key that such a ticket gets.
+
+The keeper is the client's background worker, and `ManualDriver` plays its clock and its server. `take(kind)` asserts
+that a request of that kind is pending and returns it, `answer` gives it a result or an error, and `wakes` counts how
+often the keeper was woken. `deletions_during(driver, seconds)` lets the keeper run, and returns the deletions that it
+sends.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +74,7 @@ def next_key(driver: ManualDriver) -> bytes:
 
 
 def test_a_key_is_reused_if_all_requests_about_it_were_answered() -> None:
+    """`used_ticket` creates and deletes a key, with a response to both, so no late request can affect its next user."""
     driver = ManualDriver()
     first = used_ticket(driver)
     assert used_ticket(driver).key == first.key
@@ -92,6 +104,7 @@ def test_a_key_is_not_reused_if_a_creation_may_arrive_late() -> None:
 
 
 def test_a_key_is_not_reused_if_the_keeper_deleted_it() -> None:
+    """The caller's own deletion was never acknowledged. It may still arrive, and delete the next user's key."""
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
 
@@ -143,6 +156,7 @@ def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> Non
 
 
 def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
+    """A key's name contains its lease, so it is useless under the next one. The ledger must also forget it."""
     driver = ManualDriver()
     first = used_ticket(driver)
 
@@ -155,6 +169,7 @@ def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
 
 
 def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
+    """Eight deletions in a row fail. The pause before the next one doubles from 0.1 s up to 2 s."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
@@ -171,6 +186,7 @@ def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
 
 
 def test_a_deletion_without_a_result_is_requested_again() -> None:
+    """The first deletion gets neither a result nor an error, even after its deadline."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
@@ -194,6 +210,9 @@ def ticket_with_late_creation(driver: ManualDriver) -> Ticket:
 
 
 def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -> None:
+    """A creation was never answered, and a frozen server may execute it whenever it resumes. So the acknowledged
+    deletion is repeated, at intervals that triple from 0.1 s, for several minutes and then no more.
+    """
     driver = ManualDriver()
     ticket = ticket_with_late_creation(driver)
 
@@ -211,12 +230,18 @@ def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -
 
 
 def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
+    """The deletion would be repeated for minutes, because a creation was never answered. But no key can be created
+    under a lease that is gone.
+    """
     driver = ManualDriver()
     ticket_with_late_creation(driver).session.mark_lost("expired")
     assert not deletions_during(driver, 600)
 
 
 def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted() -> None:
+    """A cancelled creation often arrives just after its deletion, and would block every waiter. The first repetition
+    therefore comes after 0.1 s, and growing pauses keep their number small.
+    """
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
 
@@ -233,6 +258,9 @@ def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted()
 
 
 def test_the_response_to_a_second_creation_does_not_settle_the_first() -> None:
+    """The first creation may be applied until `SERVER_REQUEST_TIMEOUT` after its sender gave up, so a deletion must
+    follow after that time.
+    """
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
 
@@ -262,6 +290,9 @@ def limited_ticket(driver: ManualDriver, seconds: float) -> tuple[Ticket, Guard,
 
 
 def test_a_limit_cannot_be_extended_after_it_has_passed() -> None:
+    """A limit is the time at which a held key expires, as with `max_hold`. Once it has passed, the keeper may already
+    be deleting the key.
+    """
     driver = ManualDriver()
     ticket, _guard, _reported = limited_ticket(driver, 3)
     driver.clock.advance(3)
@@ -269,6 +300,9 @@ def test_a_limit_cannot_be_extended_after_it_has_passed() -> None:
 
 
 def test_releasing_a_ticket_removes_its_limit() -> None:
+    """The ticket would expire after 3 s, but is released before. Its expiry must cause neither a deletion nor a
+    callback, and it cannot get a new limit.
+    """
     driver = ManualDriver()
     ticket, _guard, reported = limited_ticket(driver, 3)
 
@@ -281,6 +315,9 @@ def test_releasing_a_ticket_removes_its_limit() -> None:
 
 
 def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
+    """The client gives up the lease, but the key may exist until the server acknowledges the revocation. The first
+    attempt at that fails.
+    """
     driver = ManualDriver()
     ticket = created_ticket(driver)
 
@@ -305,6 +342,7 @@ def test_deletions_are_sent_in_batches() -> None:
 
 
 def test_closing_revokes_leases_instead_of_deleting_keys() -> None:
+    """A deletion is due when the keeper is closed. The revocation removes the key too, and is the only request."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
     driver.keeper.ledger.release(ticket, driver.clock.now())
@@ -319,8 +357,13 @@ def test_closing_revokes_leases_instead_of_deleting_keys() -> None:
 
 
 def test_acknowledged_releases_do_not_wake_the_keeper_each_time() -> None:
+    """Ten locks are acquired and released. The first release wakes the keeper to plan a deletion in 1 s, and that plan
+    covers the other nine.
+    """
     driver = ManualDriver()
     session = driver.session()
+
+    # The keeper goes to sleep until its next renewal.
     driver.keeper.next_wake()
     woken = driver.wakes
 
@@ -335,6 +378,9 @@ def test_acknowledged_releases_do_not_wake_the_keeper_each_time() -> None:
 
 
 def test_a_release_that_is_not_acknowledged_wakes_the_keeper_in_time() -> None:
+    """The keeper sleeps until its next renewal, in 5 s. It must be woken to plan the deletion that it takes over in 1
+    s.
+    """
     driver = ManualDriver()
     ticket = created_ticket(driver)
     asleep_until = driver.keeper.next_wake()
@@ -350,6 +396,9 @@ def test_a_release_that_is_not_acknowledged_wakes_the_keeper_in_time() -> None:
 
 
 def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
+    """The keeper sleeps until it would take over the deletion, in 1 s. The caller's deletion is acknowledged, but the
+    creation never was, so a repetition is due sooner than that.
+    """
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
     driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
@@ -367,6 +416,7 @@ def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
 
 
 def test_a_limit_wakes_the_keeper_in_time() -> None:
+    """The keeper sleeps until its next renewal, in 5 s. It must be woken to plan for a key that expires in 3 s."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
     guard = Guard()
@@ -380,6 +430,9 @@ def test_a_limit_wakes_the_keeper_in_time() -> None:
 
 
 def test_a_ticket_may_be_removed_during_a_garbage_collection_in_the_keeper() -> None:
+    """A garbage collection can run a finalizer that removes a ticket while `sessions` iterates over the tickets. That
+    must not raise "dictionary changed size during iteration".
+    """
     driver = ManualDriver()
     thresholds = gc.get_threshold()
     ledger = driver.keeper.ledger

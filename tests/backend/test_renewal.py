@@ -1,4 +1,14 @@
-"""Sessions are shared by TTL, renewed in time, and permanently lost if renewal fails."""
+"""Sessions are shared by TTL, renewed in time, and permanently lost if renewal fails.
+
+A session is a lease that the keeper, the client's background worker, renews at half its TTL. It is valid for the TTL,
+less a safety margin, from when the last acknowledged request was sent; `proven_until` is that time.
+`request_session(ttl, callback)` passes the session or an error to the callback.
+
+`ManualDriver` plays the keeper's clock and its server. `session(ttl)` returns a granted session, `poll()` returns the
+new requests, `take(kind)` asserts that one of that kind is pending and returns it, and `due_in()` is the time until the
+keeper's next work. `answer` gives a request its result or an error. The result of a renewal is the new TTL, or 0 if the
+lease is gone.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +32,9 @@ from tests.support.waiting import until
 
 
 def test_a_withdrawn_request_gets_no_outcome_and_is_not_repeated() -> None:
+    """`request_session` returns a function that withdraws the request. The grant then fails, but nobody is waiting for
+    a retry.
+    """
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     forget = driver.keeper.request_session(10, outcomes.append)
@@ -95,6 +108,9 @@ def test_failed_renewals_are_repeated_until_the_lease_is_lost() -> None:
 
 @pytest.mark.parametrize("answered", [0, 1, 2])
 def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: int) -> None:
+    """Without a response, the keeper sends another renewal after an eighth of the TTL. Whichever of the three is
+    answered extends the lease from its own send time, and the failures of the others are ignored.
+    """
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5.0)
@@ -119,6 +135,7 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
 
 
 def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
+    """The first grant is slow, so the keeper sends a second one for another lease ID. Both succeed."""
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
@@ -134,6 +151,8 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
     session = driver.session(10)
     assert outcomes == [session]
     assert session.lease == first.lease
+
+    # The first grant was sent 3 s ago.
     assert session.remaining() == 7 - safety_margin(10)
     assert driver.take(Revoke).lease == second.lease != first.lease
 
@@ -155,6 +174,9 @@ def test_unsure_begins_when_a_renewal_is_overdue() -> None:
 
 
 def test_a_suspended_process_sees_the_loss_before_its_keeper_runs() -> None:
+    """The clock jumps by 60 s without a poll, as if the process had been stopped. The state follows from the clock
+    alone, but the callbacks wait for the keeper.
+    """
     driver = ManualDriver()
     session = driver.session(10)
     reported: list[str] = []
@@ -195,10 +217,13 @@ def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
 
     assert session.state is LeaseState.LOST
     assert session.remaining() == 0
+
+    # The keeper was not polled during the last 5 s, which looks like a paused process.
     assert session.cause == "paused"
 
 
 def test_answers_out_of_order_never_shorten_the_deadline() -> None:
+    """The response to the older renewal arrives last. Counting from its send time would move the deadline back."""
     driver = ManualDriver()
     session = driver.session(10)
     driver.clock.advance(5)
@@ -242,10 +267,15 @@ def test_other_errors_of_a_renewal_do_not_end_the_session() -> None:
 
     driver.answer(driver.take(Renew), error=AuthenticationFailed("token", code=16, text="token"))
     assert session.state is LeaseState.HELD
+
+    # The renewal is retried soon.
     assert (driver.due_in() or 0) <= 0.5
 
 
 def test_a_lost_lease_is_revoked_until_that_is_acknowledged() -> None:
+    """The client gives up the lease, which may still exist and hold locks. Two revocations fail, and "not found" counts
+    as an acknowledgment of the third.
+    """
     driver = ManualDriver()
     session = driver.session(10)
     driver.keeper.lose(session, "history")
@@ -292,6 +322,7 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
     second = driver.take(Grant)
     assert second.lease != first.lease
 
+    # The first lease may exist, so the keeper tries to revoke it.
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     driver.answer(second, LeaseGrant(second.lease, 10))
     assert isinstance(outcomes[0], Session)
@@ -302,6 +333,7 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
 
 
 def test_unanswered_grants_are_repeated_with_pauses() -> None:
+    """Every grant fails for 20 s. The pause doubles from 0.1 s up to 1 s, which makes a little over 20 attempts."""
     driver = ManualDriver()
     driver.keeper.request_session(10, lambda outcome: None)
     sent = 0
@@ -328,6 +360,7 @@ def test_a_grant_that_was_answered_after_its_ttl_is_repeated() -> None:
     driver.answer(first, LeaseGrant(first.lease, 10))
     assert not outcomes, "the lease may have expired since the request was sent"
 
+    # The keeper checks the lease with a renewal, finds it gone, and requests another.
     driver.answer(driver.take(Renew), 0)
     driver.clock.advance(1)
     second = driver.take(Grant)
@@ -336,6 +369,9 @@ def test_a_grant_that_was_answered_after_its_ttl_is_repeated() -> None:
 
 
 def test_a_slow_grant_is_confirmed_by_a_renewal() -> None:
+    """The response takes 1.95 s, but a lease of 2 s is only relied on for 1.9 s. The caller gets the session once a
+    renewal has shown that it exists.
+    """
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(2, outcomes.append)
@@ -352,6 +388,7 @@ def test_a_slow_grant_is_confirmed_by_a_renewal() -> None:
 
 
 def test_an_id_that_exists_is_replaced() -> None:
+    """The client chooses lease IDs itself, and the server refuses one that another client uses."""
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
@@ -372,6 +409,8 @@ def test_the_time_between_attempts_is_limited_for_a_long_time_to_live() -> None:
     driver.keeper.request_session(3600, lambda outcome: None)
 
     grant = driver.take(Grant)
+
+    # `slow_at` is when the keeper sends another attempt, normally after an eighth of the TTL.
     assert grant.slow_at - grant.sent == INTERVAL_LIMIT
 
     driver.answer(grant, LeaseGrant(grant.lease, 3600))
@@ -381,6 +420,9 @@ def test_the_time_between_attempts_is_limited_for_a_long_time_to_live() -> None:
 
 
 def test_the_server_may_grant_more() -> None:
+    """The client asks for 1 s and gets 6 s, as from a server with a minimum TTL. The deadline and the renewal follow
+    the granted TTL.
+    """
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(1, outcomes.append)
@@ -413,6 +455,9 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
 
 
 def test_only_a_few_unused_leases_are_kept() -> None:
+    """Each of 20 TTLs gets a lease of its own. Of those that are not in use, the keeper keeps the `IDLE_SESSIONS` most
+    recent, and revokes the others after 5 s.
+    """
     driver = ManualDriver()
     sessions = [driver.session(ttl) for ttl in range(100, 120)]
 
@@ -434,6 +479,9 @@ def test_only_a_few_unused_leases_are_kept() -> None:
 
 
 def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:
+    """Closing may take 1 s. One revocation succeeds and the other fails, so the keeper is closed only when that second
+    is over.
+    """
     driver = ManualDriver()
     sessions = [driver.session(10), driver.session(20)]
 
@@ -463,6 +511,7 @@ def test_closing_ends_requests_for_sessions() -> None:
 
 
 def test_the_safety_margin_is_limited() -> None:
+    """The margin is 5% of the TTL, and at most 2 s."""
     assert safety_margin(2) == pytest.approx(0.1)
     assert safety_margin(10) == pytest.approx(0.5)
     assert safety_margin(3600) == 2.0
