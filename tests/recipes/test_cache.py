@@ -1,4 +1,12 @@
-"""Caches: lookups, snapshots, waiting for a revision, the memory limit. No network."""
+"""Caches: lookups, snapshots, waiting for a revision, the memory limit. No network.
+
+The background task of a cache never runs here, so the cache sees a write only when the test calls `catch_up(cache)`. An
+empty store is at revision 1, and each write adds one.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +44,8 @@ def test_lookups_send_no_request() -> None:
     client = Client(sandbox, 1)
     sandbox.server.put(b"app/b", b"2")
     sandbox.server.put(b"app/a", b"1")
+
+    # This key sorts just after the prefix, and must stay out of the cache.
     sandbox.server.put(b"apq", b"?")
 
     with KeyCache(client, "app/", prefix=True) as cache:
@@ -51,6 +61,7 @@ def test_lookups_send_no_request() -> None:
         with pytest.raises(KeyError):
             cache["app/c"]
 
+        # Three writes were made after revision 1.
         assert cache.revision == 4
         assert not client.requests
 
@@ -59,6 +70,7 @@ def test_lookups_send_no_request() -> None:
 
 
 def test_one_key() -> None:
+    """Without `prefix=True`, the cache follows only "app", and not the keys below it."""
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"app", b"1")
@@ -79,6 +91,8 @@ def test_changes_begin_with_the_existing_keys() -> None:
 
     with KeyCache(client, "app/", prefix=True) as cache:
         changes = cache.changes()
+
+        # A change has the key, the item before, the item after, and the revision.
         assert next(changes) == CacheChange(b"app/a", None, cache["app/a"], 2)
 
         before = cache["app/a"]
@@ -88,6 +102,9 @@ def test_changes_begin_with_the_existing_keys() -> None:
 
 
 def test_waiting_for_own_writes() -> None:
+    """A watch reports nothing about writes outside its range, so `wait_for` asks the server whether the range has
+    changed. If it has, the call must wait for the event.
+    """
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     with KeyCache(client, "app/", prefix=True) as cache:
@@ -118,6 +135,7 @@ def test_waiting_for_own_writes() -> None:
 
 
 def test_events_before_a_confirmed_revision_are_ignored() -> None:
+    """Applying the late event of the put would take the cache back to an older revision, with a key that is gone."""
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     with KeyCache(client, "app/", prefix=True) as cache:
@@ -132,6 +150,7 @@ def test_events_before_a_confirmed_revision_are_ignored() -> None:
 
 
 def test_age() -> None:
+    """The age is the time without contact with the server. A cache is stale after 20 s of that."""
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     with KeyCache(client, "app/", prefix=True) as cache:
@@ -150,6 +169,7 @@ def test_invalid_arguments() -> None:
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):
         KeyCache(client, "app/", prefix=True).revision  # noqa: B018  # looking is what fails
 
+    # An empty name is valid as a prefix, where it means all keys.
     with KeyCache(client, "", prefix=True) as everything:
         client.sandbox.server.put(b"anything", b"")
         catch_up(everything)

@@ -1,4 +1,16 @@
-"""Transactions: reads, commits, conflicts, and lost responses."""
+"""Transactions: reads, commits, conflicts, and lost responses.
+
+`client.stm(function)` runs the function, and commits its writes if the keys that it read are unchanged. Otherwise it
+runs the function again. `add` is such a function: it increments the key "n", and returns the new number. Writes to
+`sandbox.server` stand for other clients.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `lose_responses(client, applied, ...)` drops the response to one write for each boolean, which says whether the server
+  applies that write.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +63,8 @@ def test_own_writes_are_visible() -> None:
         txn.delete("a")
         seen = txn.get("b")
         assert seen is not None
+
+        # A buffered write has no revision yet, and reading it back does not count as a read.
         return seen.text, seen.mod_revision, txn.get("a"), repr(txn)
 
     assert Client(sandbox, 1).stm(work) == ("2", 0, None, "<Transaction reads=0 writes=2>")
@@ -60,6 +74,9 @@ def test_own_writes_are_visible() -> None:
 
 
 def test_everything_is_read_at_one_revision() -> None:
+    """Another client changes "b" between the reads of "a" and "b". The default level still sees the old value, whereas
+    "repeatable_reads" sees the new one.
+    """
     sandbox = Sandbox()
     sandbox.server.put(b"a", b"1")
     sandbox.server.put(b"b", b"1")
@@ -84,7 +101,9 @@ def test_everything_is_read_at_one_revision() -> None:
 
 
 def conflicting_increment(sandbox: Sandbox, times: int, key: bytes = b"n") -> Callable[[Transaction], int]:
-    """A function that increments the key. Other clients change the key during its first runs."""
+    """Return a function that increments "n". In each of its first `times` runs, another client then sets the key to ten
+    times the result.
+    """
     left = [times]
 
     def work(txn: Transaction) -> int:
@@ -102,6 +121,7 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
 
+    # Another client multiplies the result by ten during the first two runs: 2 becomes 20, and 21 becomes 210.
     assert client.stm(conflicting_increment(sandbox, 2)) == 211
 
     # A failed commit returns the new values, so only the first run reads.
@@ -110,6 +130,7 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
 
 
 def test_conflicts_in_all_runs_raise() -> None:
+    """Another client changes "n" during every run, so the call ends at `max_attempts` or at its timeout."""
     sandbox = Sandbox()
     client = Client(sandbox, 1)
 
@@ -126,6 +147,9 @@ def test_conflicts_in_all_runs_raise() -> None:
 
 
 def test_the_strictest_level_compares_writes_too() -> None:
+    """The default level runs the function again if a key that it only writes has changed. "serializable" compares only
+    the keys that were read.
+    """
     sandbox = Sandbox()
 
     def work(txn: Transaction) -> None:
@@ -146,6 +170,9 @@ def test_the_strictest_level_compares_writes_too() -> None:
 
 
 def test_read_committed_compares_nothing() -> None:
+    """Another client sets "n" to 20 between the read and the commit. The commit overwrites that with 2, without a
+    second run.
+    """
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
@@ -154,6 +181,7 @@ def test_read_committed_compares_nothing() -> None:
 
 
 def test_prefetch() -> None:
+    """The prefetched keys are read in one request, without duplicates, and the function's reads need no other."""
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"a", b"1")
@@ -161,6 +189,7 @@ def test_prefetch() -> None:
     client.stm(lambda txn: [txn.get(key) for key in ("a", "b", b"c")], prefetch=("a", b"b", "c", "a"))
     assert client.requests == [Txn(then=(Get(b"a"), Get(b"b"), Get(b"c")))]
 
+    # A transaction that reads nothing sends only its commit.
     client.requests.clear()
     client.stm(lambda txn: txn.put("x", "1"))
     assert client.requests == [Txn(then=(Put(b"x", b"1"),))]
@@ -187,6 +216,9 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
 
 
 def test_a_commit_with_a_lost_response_is_retried_if_the_result_can_be_verified() -> None:
+    """The commit overwrites a key that it has read, so at most one copy of it can succeed, and it is safe to send
+    again.
+    """
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
@@ -204,6 +236,9 @@ def test_a_commit_with_a_lost_response_is_retried_if_the_result_can_be_verified(
 
 
 def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
+    """The resent commit fails because another client has changed "m". Since "n" is unchanged, the first copy was not
+    applied, and the function can safely run again.
+    """
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     sandbox.server.put(b"n", b"1")
@@ -225,6 +260,9 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
 
 
 def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
+    """The key "n" does not exist. If it is still missing later, another client may have deleted it again, so a second
+    copy of the commit could apply the write twice.
+    """
     sandbox = Sandbox()
     client = Client(sandbox, 1)
     lose_responses(client, False)  # the first commit never arrives
@@ -241,6 +279,7 @@ def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
     client.stm(lambda txn: txn.put("a", "1"))
     assert value(sandbox, b"a") == b"1"
 
+    # This time the outage lasts longer than the timeout.
     client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):
         client.stm(lambda txn: txn.put("a", "2"), timeout=2)
@@ -248,6 +287,9 @@ def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
 
 
 def test_after_a_compaction_it_runs_again() -> None:
+    """All reads of a run use the revision of the first one. Once that is compacted, "b" cannot be read, and the
+    function must start over.
+    """
     sandbox = Sandbox()
     sandbox.server.put(b"a", b"1")
     ran: list[int] = []
@@ -286,7 +328,9 @@ def test_invalid_arguments() -> None:
 
 
 async def test_concurrent_first_reads_use_one_revision() -> None:
-    """A read-only transaction has no commit that could detect reads at different revisions."""
+    """The function reads "a" and "b" concurrently, and another client moves 100 from one to the other in between. Reads
+    at two revisions would see 100 in both, and a read-only transaction has no commit that could detect that.
+    """
     sandbox = Sandbox()
 
     class Interleaved(AsyncClient):

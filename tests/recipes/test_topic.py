@@ -1,4 +1,17 @@
-"""Topics, on the in-process backend."""
+"""Topics, on the in-process backend.
+
+Each message is a key. Publishers trim the topic: they delete the oldest messages beyond `keep` or `keep_for`, and
+record the newest deleted revision in `KEYS.trimmed`. `stored(sandbox)` counts the messages, and `texts(subscription,
+n)` receives the next n.
+
+A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
+
+- `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
+- `client.failures` holds errors that its next requests raise, one each, without reaching the server.
+- `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
+- `lose_responses(client, applied, ...)` drops the response to one write for each boolean, which says whether the server
+  applies that write. `then=` runs before the client can retry.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +72,7 @@ def test_an_invalid_trimmed_revision_is_an_error() -> None:
 
 
 def test_publish_sends_one_request(client: Any) -> None:
+    """Only an object's first publication needs a read before its write. `publish` returns the revision."""
     topic = Topic(client, "t")
     first = topic.publish("x")
 
@@ -68,11 +82,14 @@ def test_publish_sends_one_request(client: Any) -> None:
 
 
 def test_trimming_sends_two_requests_now_and_then(sandbox: Sandbox, client: Any) -> None:
+    """Trimming takes a read and a deletion, and removes about a dozen messages each time. The bound allows for 31 such
+    rounds in 400 publications.
+    """
     topic = Topic(client, "t", keep=100)
 
     for number in range(400):
         topic.publish(str(number))
-        assert stored(sandbox) <= 112  # trimming begins at an eighth above `keep`
+        assert stored(sandbox) <= 112  # 10% above `keep` is allowed, and every second publication counts them
 
     assert 400 < len(client.requests) <= 400 + 2 * 31
     assert stored(sandbox) >= 100
@@ -80,6 +97,9 @@ def test_trimming_sends_two_requests_now_and_then(sandbox: Sandbox, client: Any)
 
 
 def test_many_old_messages_are_trimmed_in_batches(sandbox: Sandbox, client: Any) -> None:
+    """A publisher that keeps 10 messages finds 250. Each publication deletes at most 100, so it takes three to get
+    there.
+    """
     everything = Topic(client, "t", keep=None)
     for number in range(250):
         everything.publish(str(number))
@@ -94,6 +114,7 @@ def test_many_old_messages_are_trimmed_in_batches(sandbox: Sandbox, client: Any)
 
 
 def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
+    """Five messages are published 20 s apart, and are kept for 60 s. `_wall` is the publisher's wall clock."""
     now = [1000.0]
     publisher = Topic(client, "t", keep=None, keep_for=60)
     publisher._wall = lambda: now[0]
@@ -105,6 +126,8 @@ def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
 
     client.requests.clear()
     publisher.publish(b"x")
+
+    # The publication, a read of the oldest messages, and the deletion of the second one.
     assert len(client.requests) == 3
 
     # All earlier messages become too old.
@@ -118,6 +141,9 @@ def test_old_messages_are_trimmed(sandbox: Sandbox, client: Any) -> None:
 
 
 def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_again(sandbox: Sandbox) -> None:
+    """The retry does not find the message's key, and cannot tell whether it was never written or has been trimmed.
+    Publishing again could deliver it twice.
+    """
     client = sandbox.client()
     others = Topic(sandbox.client(), "t", keep=1)
 
@@ -131,6 +157,9 @@ def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_a
 
 @pytest.mark.parametrize("applied", [False, True])
 def test_a_new_object_publishes_once_on_a_trimmed_topic(sandbox: Sandbox, client: Any, applied: bool) -> None:
+    """The topic was trimmed before this publisher's first call, whose response is lost. That earlier trimming cannot
+    have removed the message, so the retry must succeed instead of raising `OutcomeUnknown`.
+    """
     others = Topic(sandbox.client(), "t", keep=1)
     for _ in range(5):
         others.publish("y")
@@ -143,6 +172,9 @@ def test_a_new_object_publishes_once_on_a_trimmed_topic(sandbox: Sandbox, client
 
 
 def test_publish_sends_one_more_request_after_others_have_trimmed(sandbox: Sandbox, client: Any) -> None:
+    """A publication requires that nothing was trimmed since the publisher last heard from the server. After others have
+    trimmed, it fails once and is sent again.
+    """
     topic = Topic(client, "t", keep=None)
     topic.publish("x")
 
@@ -162,6 +194,9 @@ def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplo
     topic = Topic(client, "t", keep=1)
     topic.publish("x")
     topic.publish("x")
+
+    # With keep=1, one extra message is tolerated, so the third publication trims. Every request passes through
+    # `_begin`.
     original = client._begin
 
     def begin(request: Any, deadline: float | None) -> None:
@@ -193,6 +228,8 @@ def test_subscribe_from_the_start_from_a_position_and_from_now(client: Any) -> N
 
         everything = topic.subscribe(from_revision=0).open()
         assert texts(everything, 1) == ["a"]
+
+        # The position is the revision at which a later subscription would resume.
         assert everything.position == first + 1
         assert texts(topic.subscribe(from_revision=everything.position).open(), 1) == ["b"]
 
@@ -207,6 +244,9 @@ def test_subscribe_from_the_start_from_a_position_and_from_now(client: Any) -> N
 
 
 def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
+    """A saved position can be ahead of the store after a restore from a backup. The subscription reports that once, and
+    then continues.
+    """
     topic = Topic(client, "t")
     topic.publish("a")
 
@@ -220,6 +260,9 @@ def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
 def test_keys_of_other_programs_are_reported_once(
     sandbox: Sandbox, client: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """A key among the messages is not a message. Each of the three subscriptions skips it and logs one warning, however
+    often it sees the key.
+    """
     sandbox.server.put(KEYS.start + b"x", b"?")
     topic = Topic(client, "t")
     topic.publish("a")
@@ -269,6 +312,8 @@ def test_receive_without_waiting(client: Any) -> None:
         for timeout in (0, timedelta(0)):
             with pytest.raises(WaitTimeout):
                 subscription.receive(timeout=timeout)
+
+        # No simulated time has passed.
         assert client.now() == before
 
         topic.publish("a")
@@ -276,6 +321,9 @@ def test_receive_without_waiting(client: Any) -> None:
 
 
 def test_close_ends_an_iteration_that_reads_kept_messages(sandbox: Sandbox, client: DirectBackend) -> None:
+    """With `from_revision`, a subscription first reads the stored messages. If it is closed during that phase, it must
+    end without starting a watch.
+    """
     subscription = Topic(client, "t").subscribe(from_revision=1).open()
 
     # The first read fails, and the subscription is closed during the pause before the retry.
