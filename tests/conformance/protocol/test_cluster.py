@@ -1,4 +1,9 @@
-"""The member list of a single member."""
+"""The member list of a single member.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. Where servers differ, `expected(case)` is this server's entry in the table
+in differences.py.
+"""
 
 import contextlib
 
@@ -17,12 +22,14 @@ def test_single_member(wire):
 
 
 def test_name_and_client_urls(wire):
+    """The shared server is started without --name, so it has etcd's default name."""
     [member] = members(wire)
     assert member.name == "default"
     assert list(member.clientURLs) == [wire.server.endpoint]
 
 
 def test_linearizable_list(wire):
+    """A linearizable member list equals the one that the member answers from its own state."""
     assert list(members(wire, linearizable=True)) == list(members(wire))
 
 
@@ -31,6 +38,9 @@ def test_name_is_a_flag(fresh):
 
 
 def test_ids_of_a_server_that_lost_its_data(fresh, expected):
+    """etcd derives its IDs from the peer URLs, so an emptied server gets the same ones. The bundled one
+    draws new IDs.
+    """
     wire = fresh()
     before = wire.status().header
 
@@ -39,6 +49,7 @@ def test_ids_of_a_server_that_lost_its_data(fresh, expected):
     with contextlib.closing(Wire(wire.server.start())) as again:
         after = again.status().header
 
+    # A set with one element means that both IDs were kept, or that both changed.
     kept = {after.member_id == before.member_id, after.cluster_id == before.cluster_id}
     assert kept == {expected("ids after losing the data") == "same"}
 

@@ -1,4 +1,9 @@
-"""The server as a command: flags, environment, exit codes, signals."""
+"""The server as a command: flags, environment, exit codes, signals.
+
+`fresh(*flags)` starts an empty server for one test and returns a raw gRPC connection to it.
+
+`run(*flags, **environment)` starts the server, waits for it to exit, and returns its exit code and output.
+"""
 
 import re
 
@@ -25,13 +30,19 @@ def run(server_kind):
 
 
 def test_version(run):
+    """Programs that parse the version expect etcd's wording, so the bundled server uses it too."""
     code, log = run("--version")
     assert code == 0
     assert log.startswith("etcd Version: 3.")
 
 
 def test_the_bundled_server_knows_every_flag_in_the_help(run, server_kind):
+    """Every flag in the help of the server under test, which may be etcd, is looked up among the bundled server's
+    flags.
+    """
     names = re.findall(r"^  --([a-z0-9-]+)", run("--help")[1], re.MULTILINE)
+
+    # The lower bound shows that the pattern still matches the help text.
     assert len(names) >= {"bundled": 80, "etcd34": 80}.get(server_kind, 101)
     assert [name for name in names if find(name) is None] == []
 
@@ -71,12 +82,14 @@ def test_unknown_compaction_mode(run):
 
 
 def test_variable_that_a_flag_shadows_is_fatal(run):
+    """The same setting is given as a flag and as a variable. The server refuses to choose, and names the variable."""
     code, log = run("--max-txn-ops=5", ETCD_MAX_TXN_OPS="6")
     assert code == 1
     assert "ETCD_MAX_TXN_OPS" in log
 
 
 def test_variable_is_used_where_no_flag_is(fresh):
+    """The request limit is set only through the environment, and a put of twice that size shows that it applies."""
     wire = fresh(env={"ETCD_NAME": "default", "ETCD_MAX_REQUEST_BYTES": "1000"})
     with pytest.raises(Exception, match="request is too large"):
         wire.put(b"k", b"x" * 2000)
@@ -94,10 +107,13 @@ def test_signal_ends_the_process_by_that_signal(fresh, number):
     server = fresh().server
     server.signal(number)
     assert server.process is not None
+
+    # Popen reports a process that a signal ended with the negated number of that signal.
     assert server.process.wait(20) == -number
 
 
 def test_data_directory_belongs_to_one_server(fresh, server_kind):
+    """A second server is started on the directory of a running one, and must not become ready within two seconds."""
     first = fresh().server
     with make_server(server_kind, data_dir=first.data_dir) as second:
         second.start(wait=False)

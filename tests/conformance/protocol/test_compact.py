@@ -1,4 +1,9 @@
-"""Compact: which revisions are accepted, what can be read afterwards, and what is never lost."""
+"""Compact: which revisions are accepted, what can be read afterwards, and what is never lost.
+
+`fresh(*flags)` starts an empty server for one test and returns a raw gRPC connection to it. `compacting` is a
+connection to a shared server that tests may compact. `prefix` is a key that no other test uses, and no key begins with
+it yet. `refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
+"""
 
 from tests.conformance.errors import COMPACTED, FUTURE
 from tests.conformance.wire import end_of, keys, refused
@@ -11,6 +16,7 @@ def test_fresh_store_begins_at_revision_one(fresh):
 
 
 def test_compact_of_a_fresh_store(fresh):
+    """A new store is at revision 1. Revisions 0 and 1 can each be compacted once, and 2 does not exist yet."""
     wire = fresh()
 
     wire.compact(0)
@@ -26,6 +32,7 @@ def test_compact_of_a_fresh_store(fresh):
 
 
 def test_compact_of_a_negative_revision(fresh):
+    """A store that was never compacted has the compact revision -1, so even there -1 counts as compacted."""
     with refused(COMPACTED):
         fresh().compact(-1)
 
@@ -65,6 +72,7 @@ def test_reading_exactly_at_the_compacted_revision_is_allowed(compacting, prefix
 
 
 def test_live_keys_survive_with_their_numbers(compacting, prefix):
+    """The key was last written before the compacted revision, and keeps its value, its version and both revisions."""
     compacting.put(prefix, b"1")
     compacting.put(prefix, b"2")
     before = compacting.get(prefix)
@@ -79,6 +87,8 @@ def test_deleted_keys_stay_deleted(compacting, prefix):
     compacting.compact(compacting.revision(), physical=True)
     assert compacting.range(prefix).count == 0
     compacting.put(prefix)
+
+    # Nothing of the old key is left, so the new one counts from 1.
     assert compacting.get(prefix).version == 1
 
 
@@ -97,6 +107,9 @@ def test_a_key_that_is_recreated_before_and_after_the_compacted_revision(compact
 
 
 def test_lease_of_a_key_survives(compacting, prefix):
+    """The put that attached the key lies before the compacted revision. Revoking the lease must still
+    delete the key.
+    """
     lease = compacting.grant(600).ID
     compacting.put(prefix, lease=lease)
     compacting.put(prefix + b"x")
@@ -108,6 +121,7 @@ def test_lease_of_a_key_survives(compacting, prefix):
 
 
 def test_prefix_at_the_compacted_revision(compacting, prefix):
+    """At the compacted revision, b has just been deleted and c still exists. A read at that revision must show this."""
     for name in (b"a", b"b", b"c"):
         compacting.put(prefix + name)
     at = compacting.delete(prefix + b"b").header.revision

@@ -1,4 +1,8 @@
-"""Concurrent requests: nothing is lost or applied twice, and watchers see every change in order."""
+"""Concurrent requests: nothing is lost or applied twice, and watchers see every change in order.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `prefix` is a key that no other test uses,
+and no key begins with it yet.
+"""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +13,7 @@ from tests.conformance.wire import compare, end_of, op_put
 
 
 def test_watchers_see_concurrent_puts_in_one_order(wire, prefix):
+    """Eight threads make 200 puts on five keys. Each of three streams must receive all of them in revision order."""
     streams = [wire.watch() for _ in range(3)]
     for stream in streams:
         stream.create(prefix, end_of(prefix))
@@ -21,6 +26,9 @@ def test_watchers_see_concurrent_puts_in_one_order(wire, prefix):
 
 
 def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
+    """Ten watchers start from a past revision while a thread keeps writing, so each has to switch from the history to
+    live events without a gap or a duplicate.
+    """
     first = wire.put(prefix, b"0").header.revision
     stop = threading.Event()
     written = [first]
@@ -50,7 +58,9 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
 
 
 def test_transfers_keep_the_sum(wire, prefix):
-    """A transaction is atomic: no reader sees a partial result."""
+    """Four threads make 40 transfers of 1 between two accounts of 100, each in one transaction. A concurrent reader
+    would see a sum other than 200 if a transaction were ever half visible.
+    """
     one = prefix + b"1"
     two = prefix + b"2"
     wire.txn(success=[op_put(one, b"100"), op_put(two, b"100")])
@@ -81,7 +91,9 @@ def test_transfers_keep_the_sum(wire, prefix):
 
 
 def test_revoke_against_put_leaves_no_key_behind(wire, prefix):
-    """Either the put comes first and its key is deleted with the lease, or it is rejected."""
+    """A put with a lease races with the revocation of that lease, 20 times. Either the put comes first and its key is
+    deleted with the lease, or it is rejected.
+    """
     refusals: set[str] = set()
     for number in range(20):
         lease = wire.grant(600).ID

@@ -1,4 +1,8 @@
-"""The response header, and how a restart affects it."""
+"""The response header, and how a restart affects it.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+"""
 
 import pytest
 
@@ -18,6 +22,7 @@ UNARY = {
 
 @pytest.mark.parametrize("call", UNARY)
 def test_header_is_complete(wire, call):
+    """Every kind of response carries the same IDs and term as Status, and a revision from the time of the call."""
     before = wire.revision()
     header = wire.call(*UNARY[call]).header
     status = wire.status()
@@ -41,6 +46,7 @@ def test_header_of_the_member_list_has_no_revision(wire, prefix):
 
 
 def test_term_of_a_new_server_is_two(fresh):
+    """etcd bootstraps a cluster in term 1, and its first election raises the term."""
     assert fresh().put(b"k").header.raft_term == 2
 
 
@@ -60,6 +66,9 @@ def test_restart_raises_the_term_and_keeps_the_rest(fresh):
 
 
 def test_acknowledged_writes_survive_a_kill(fresh):
+    """The numbers 0 to 99 are written to the keys k0 to k9 in turn, so key kN ends with 90 + N. After k3 is deleted and
+    the server is killed, the values, the lease's keys and the history must all be back.
+    """
     wire = fresh()
     lease = wire.grant(600).ID
     written = [wire.put(b"k%d" % (number % 10), b"%d" % number, lease=lease).header.revision for number in range(100)]

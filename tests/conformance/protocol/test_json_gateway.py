@@ -1,6 +1,14 @@
 """The JSON gateway and the plain HTTP endpoints: one transcript that every server must reproduce.
 
 The requests come from etcd's documentation (dev-guide/api_grpc_gateway), plus common mistakes.
+
+`prefix` is a key that no other test uses, and no key begins with it yet. Where servers differ, `expected(case)` is this
+server's entry in the table in differences.py. A test marked `unsafe` is left out on the servers for which that table
+says so. `newest_rules` skips a test on etcd before 3.7.
+
+`check(gateway, cases)` sends each `Case` in order and asserts its HTTP status and body. The gateway encodes keys and
+values in base64: FOO is "foo" and BAR is "bar". `server.target` is the server's host and port. In an error, the code is
+gRPC's, such as 3 for INVALID_ARGUMENT.
 """
 
 from __future__ import annotations
@@ -194,22 +202,28 @@ def gateway(fresh_server) -> Iterator[Http]:
 
 
 def test_transcript(gateway):
+    """On an empty server, the requests in KEYS and then those in MISTAKES get exactly the listed responses."""
     check(gateway, (*KEYS, *MISTAKES))
 
 
 def test_fields_of_an_error(server, expected):
+    """A put without a key provokes an error. Before 3.6, etcd adds a field "error" to "code" and "message"."""
     with connected(server.target) as gateway:
         answer = json.loads(gateway.send("/v3/kv/put", {}).read())
     assert ", ".join(sorted(answer)) == expected("http: fields of an error")
 
 
 def test_unknown_url_and_method(server, expected):
+    """The first status is for a POST to a URL that does not exist, and the second for a GET of a call that
+    needs POST.
+    """
     with connected(server.target) as gateway:
         statuses = f"{gateway.status('/v3/nothing', {})}, {gateway.status('/v3/kv/put')}"
     assert statuses == expected("http: unknown URL, GET of a call")
 
 
 def test_pages(server, expected):
+    """A healthy server answers the health checks in PAGES, and serves /debug/vars and /version."""
     with connected(server.target) as gateway:
         served = "served" if gateway.status("/livez") == 200 else "missing"
         assert served == expected("http: /livez and /readyz")
@@ -221,6 +235,9 @@ def test_pages(server, expected):
 
 
 def test_pages_say_why_the_server_is_unhealthy(newest_rules, gateway):
+    """With both alarms active, a check fails and names an alarm unless the request excludes it. Liveness ignores
+    alarms.
+    """
     for alarm in ("NOSPACE", "CORRUPT"):
         assert gateway.status("/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": 1, "alarm": alarm}) == 200
 
@@ -239,12 +256,13 @@ def test_pages_say_why_the_server_is_unhealthy(newest_rules, gateway):
 
 
 def test_a_health_check_with_http2_is_no_success(newest_rules, server):
-    """Without TLS, HTTP/2 is only for gRPC."""
+    """Without TLS, HTTP/2 is only for gRPC, so a plain HTTP/2 request gets 415 (Unsupported Media Type)."""
     curl = ["curl", "-s", "--http2-prior-knowledge", "-w", "%{http_code}", f"{server.endpoint}/health"]
     assert subprocess.run(curl, capture_output=True, check=False).stdout == b"415"
 
 
 def test_metrics(gateway):
+    """Three puts on two keys and one deletion leave one key. Each of these four writes is a proposal and an fsync."""
     for value in (BAR, BAR, FOO):
         gateway.status("/v3/kv/put", {"key": value, "value": BAR})
     gateway.status("/v3/kv/deleterange", {"key": FOO})
@@ -261,6 +279,7 @@ def test_metrics(gateway):
 
 
 def test_users(fresh_server):
+    """Authentication is enabled through the gateway. After that, a put needs a token in the Authorization header."""
     root = {"name": "root", "password": "secret"}
     with connected(fresh_server("--bcrypt-cost=4").target) as gateway:
         check(
@@ -281,6 +300,8 @@ def test_users(fresh_server):
 
 @pytest.mark.parametrize("quote", ["", '"'])
 def test_integers_with_a_fraction_or_an_exponent_are_exact(newest_rules, gateway, quote):
+    """These lease IDs have more digits than a float holds, so a parser that went through floats would round them."""
+
     def grant(number: str) -> Any:
         return json.loads(
             gateway.send("/v3/lease/grant", f'{{"TTL":60.0,"ID":{quote}{number}{quote}}}'.encode()).read()
@@ -288,11 +309,16 @@ def test_integers_with_a_fraction_or_an_exponent_are_exact(newest_rules, gateway
 
     assert grant("7587869000000000123.0")["ID"] == "7587869000000000123"
     assert grant("7.587869000000001e18")["ID"] == "7587869000000001000"
+
+    # One is not an integer, and the other does not fit in 64 bits.
     for number in ("7587869000000000123.5", "1e999999999"):
         assert grant(number)["code"] == 3
 
 
 def test_anonymous_callers_cannot_have_large_requests_converted():
+    """The body is a large list, which is no valid request. The error is about the missing user and not about the body,
+    which shows that the server refused it before converting it.
+    """
     with running("bundled", flags=["--bcrypt-cost=4"]) as server:
         with coord.connect(server.endpoint) as client:
             client.auth.add_user("root", "secret")
@@ -322,6 +348,9 @@ def test_watch_continues_after_the_body(server, prefix):
 
 
 def test_a_client_that_disconnects_ends_its_watch(server, prefix):
+    """The HTTP client closes its connection without cancelling. The server's count of cancelled Watch calls
+    must rise.
+    """
     streams = 'grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch"'
     with connected(server.target) as other:
 
@@ -336,6 +365,7 @@ def test_a_client_that_disconnects_ends_its_watch(server, prefix):
 
 
 def test_malformed_request_of_a_stream(server, expected):
+    """The lease ID is not a number. The bundled server responds with 400, while etcd reports no error."""
     with connected(server.target) as gateway:
         response = gateway.send("/v3/lease/keepalive", {"ID": "one"})
         reported = "refused" if response.status == 400 else "ignored"
@@ -343,18 +373,21 @@ def test_malformed_request_of_a_stream(server, expected):
 
 
 def test_large_request_of_a_stream(server, expected):
+    """The request has 400 kB. The bundled server refuses it, because converting it would delay other clients."""
     with connected(server.target) as gateway:
         status = gateway.send("/v3/watch", {"create_request": {"key": FOO * 100_000}}).status
     assert {200: "answered", 429: "refused"}[status] == expected("http: request of a stream above 64 KiB")
 
 
 def test_request_with_many_values(server, expected):
+    """The bundled server refuses more than 20,000 JSON values, because converting them would delay other clients."""
     with connected(server.target) as gateway:
         status = gateway.status("/v3/kv/range", {"key": FOO, "unknown": [0] * 21_000})
     assert {200: "answered", 429: "refused"}[status] == expected("http: request with more than 20,000 JSON values")
 
 
 def test_websocket(server, expected):
+    """etcd upgrades a watch to a WebSocket. The bundled server refuses, because its streams work with plain HTTP."""
     upgrade = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec_WebSocket_Version": "13"}
     with connected(server.target) as gateway:
         status = gateway.send("/v3/watch", Sec_WebSocket_Key="dGhlIHNhbXBsZSBub25jZQ==", **upgrade).status
@@ -369,7 +402,9 @@ def test_the_gateway_can_be_switched_off(fresh_server):
 
 @pytest.mark.parametrize("header", ["Host", "Origin"])
 def test_web_pages_cannot_use_a_local_server(server, expected, header):
-    """This covers both DNS rebinding and cross-origin requests."""
+    """A browser sends a foreign Host after DNS rebinding, and a foreign Origin with a cross-origin request. The bundled
+    server refuses both on a loopback address, while etcd answers.
+    """
     with connected(server.target) as gateway:
         page = {"Host": "evil.example"} if header == "Host" else {"Origin": "http://evil.example"}
         status = gateway.send("/v3/kv/range", {"key": FOO}, **page).status
@@ -385,10 +420,12 @@ def test_settings(fresh_server):
         urls = (f"--listen-client-http-urls=http://{addresses[0]}", f"--listen-metrics-urls=http://{addresses[1]}")
         server = fresh_server(*urls, f"--cors={origin}", "--host-whitelist=good.example,127.0.0.1")
         with connected(addresses[0]) as gateway, connected(addresses[1]) as metrics, connected(server.target) as grpc:
+            # The HTTP address serves the gateway: a put, and a read of it.
             check(gateway, KEYS[:2])
             assert b"grpc_server_handled_total" in metrics.send("/metrics").read()
             assert [metrics.send(path).read()[:4] for path in ("/livez", "/version")] == [b"ok\n", b"404 "]
 
+            # The client address now serves only gRPC.
             with pytest.raises((http.client.HTTPException, ConnectionError)):
                 grpc.send("/version")
 
@@ -397,6 +434,7 @@ def test_settings(fresh_server):
             assert allowed.getheader("Access-Control-Allow-Origin") == origin
             allowed.read()
 
+            # This host is not in the whitelist.
             stranger = gateway.send("/version", Host="localhost")
             assert stranger.status == 421
             assert b"the Host header was unrecognized" in stranger.read()

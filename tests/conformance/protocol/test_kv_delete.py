@@ -1,4 +1,12 @@
-"""DeleteRange: which keys are deleted, the response, and its revision."""
+"""DeleteRange: which keys are deleted, the response, and its revision.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+`lease(ttl=600, lease_id=0)` grants a lease and returns its ID. `refused(ERROR)` asserts that its block fails with
+exactly that gRPC code and message.
+
+`fill` puts each name below the prefix, with the value b"v" + name. A range end of NUL means "no upper bound".
+"""
 
 import pytest
 
@@ -81,6 +89,7 @@ def test_empty_key_is_refused(wire, end):
 
 
 def test_delete_detaches_from_the_lease(wire, prefix, lease):
+    """The key is deleted and then created again without a lease. Revoking the old lease must not delete the new key."""
     attached = lease()
     wire.put(prefix, lease=attached)
     wire.delete(prefix)
@@ -92,6 +101,7 @@ def test_delete_detaches_from_the_lease(wire, prefix, lease):
 
 
 def test_a_long_deletion_is_one_revision_for_readers_and_watchers(wire, prefix):
+    """One request deletes 3,000 keys. However the server divides that work, it must appear as a single revision."""
     names = [prefix + b"%04d" % number for number in range(3000)]
     for at in range(0, len(names), 100):
         wire.txn(success=[op_put(name, b"v") for name in names[at : at + 100]])

@@ -1,4 +1,9 @@
-"""Put: revisions, versions, previous values, leases, errors."""
+"""Put: revisions, versions, previous values, leases, errors.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `prefix` is a key that no other test uses,
+and no key begins with it yet. `lease(ttl=600, lease_id=0)` grants a lease and returns its ID. `refused(ERROR)` asserts
+that its block fails with exactly that gRPC code and message.
+"""
 
 import pytest
 
@@ -114,6 +119,7 @@ def test_ignore_lease_keeps_the_lease(wire, prefix, lease):
 
 @pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
 def test_ignoring_needs_an_existing_key(wire, prefix, option):
+    """These options keep the key's current value or lease, and a missing key has neither."""
     with refused(KEY_NOT_FOUND):
         wire.put(prefix, **{option: True})
 
@@ -145,16 +151,19 @@ def test_unknown_lease_is_refused(wire, prefix, unknown):
 
 
 def test_empty_key_is_refused_before_the_value(wire):
+    """The request has two mistakes: no key, and a value together with ignore_value. The first one is reported."""
     with refused(KEY_NOT_PROVIDED):
         wire.put(b"", b"v", ignore_value=True)
 
 
 def test_value_is_refused_before_the_lease(wire, prefix):
+    """The request gives both a value and a lease that it also asks to ignore. The value is reported."""
     with refused(VALUE_PROVIDED):
         wire.put(prefix, b"v", lease=5, ignore_value=True, ignore_lease=True)
 
 
 def test_unknown_lease_is_refused_before_the_missing_key(wire, prefix):
+    """The lease does not exist, and neither does the key that ignore_value needs. The lease is reported."""
     with refused(LEASE_NOT_FOUND):
         wire.put(prefix, lease=987654321, ignore_value=True)
 

@@ -1,4 +1,10 @@
-"""Requests that a learner serves. It may be far behind, so it serves only explicitly local ones."""
+"""Requests that a learner serves. It may be far behind, so it serves only explicitly local ones.
+
+Where servers differ, `expected(case)` is this server's entry in the table in differences.py.
+
+`learner` is a raw gRPC connection to the non-voting member of a cluster of two. The leader has stored the key "there",
+and the learner has received it.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +65,8 @@ def _has_key(wire: Wire) -> bool:
 def test_a_learner_reports_its_status(learner: Wire) -> None:
     status = learner.status()
     assert status.isLearner
+
+    # It knows a leader, and that is another member.
     assert status.leader not in (0, status.header.member_id)
 
 
@@ -67,6 +75,9 @@ def test_it_serves_serializable_reads(learner: Wire) -> None:
 
 
 def test_it_refuses_everything_else(learner: Wire, expected: Callable[[str], Any]) -> None:
+    """An empty request is sent to every method except Status and Snapshot, and to gRPC's health check. That includes
+    Range, because an empty range request is linearizable.
+    """
     not_served = {methods.METHODS[path] for path in expected("methods: not served") if path in methods.METHODS}
     served = set(methods.METHODS.values()) - not_served
     others = {method for method in served if method not in (methods.STATUS, methods.SNAPSHOT)} | {HEALTH}
@@ -76,6 +87,7 @@ def test_it_refuses_everything_else(learner: Wire, expected: Callable[[str], Any
 
 
 def test_its_snapshot(learner: Wire, expected: Callable[[str], Any]) -> None:
+    """A learner serves Snapshot, except on etcd 3.4, which refuses it like the other methods."""
     code, text = _status_of(learner, methods.SNAPSHOT)
     known = {(grpc.StatusCode.OK, ""): "answered", (grpc.StatusCode[expected("learner: refusal")], TEXT): "refused"}
     assert known.get((code, text), "not served") == expected("learner: snapshot")

@@ -1,4 +1,10 @@
-"""Leases: grant, attach, revoke, keep-alive, queries. Expiry is in test_lease_expiry."""
+"""Leases: grant, attach, revoke, keep-alive, queries. Expiry is in test_lease_expiry.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+`lease(ttl=600, lease_id=0)` grants a lease and returns its ID. `refused(ERROR)` asserts that its block fails with
+exactly that gRPC code and message.
+"""
 
 import pytest
 
@@ -54,12 +60,14 @@ def test_id_can_be_used_again_after_revoke(wire, lease):
 
 @pytest.mark.parametrize("ttl", [1, 0, -5, -(2**62)])
 def test_short_ttl_is_raised_to_the_minimum(wire, ttl):
+    """The minimum is 1.5 election timeouts, rounded up to a second. The default election timeout is one second."""
     response = wire.grant(ttl)
     wire.revoke(response.ID)
     assert response.TTL == 2
 
 
 def test_largest_ttl(wire):
+    """etcd's limit is 9,000,000,000 seconds, about 285 years."""
     response = wire.grant(9_000_000_000)
     wire.revoke(response.ID)
     assert response.TTL == 9_000_000_000
@@ -68,6 +76,7 @@ def test_largest_ttl(wire):
 
 
 def test_ttl_is_refused_before_the_id(wire, lease):
+    """The request has two mistakes: the TTL is above the limit, and the ID is in use. The TTL is reported."""
     with refused(TTL_TOO_LARGE):
         wire.grant(9_000_000_001, lease())
 
@@ -104,6 +113,7 @@ def test_time_to_live(wire, lease):
 
 @pytest.mark.parametrize("lease_id", [UNKNOWN, 0, -1])
 def test_time_to_live_of_an_unknown_lease(wire, lease_id):
+    """An unknown lease is no error here. The response marks it with a TTL of -1."""
     response = wire.time_to_live(lease_id, keys=True)
     assert lease_id == response.ID
     assert response.TTL == -1
@@ -119,6 +129,7 @@ def test_keys_are_listed_only_when_asked(wire, prefix, lease):
 
 
 def test_header_of_time_to_live(wire, prefix, lease):
+    """The header has the store's current revision, whether or not the lease exists."""
     revision = wire.put(prefix).header.revision
     assert wire.time_to_live(lease()).header.revision == revision
     assert wire.time_to_live(UNKNOWN).header.revision == revision
@@ -166,6 +177,7 @@ def test_keep_alive_of_an_unknown_lease_is_ttl_zero_and_the_stream_lives(wire, l
 
 
 def test_keep_alive_ends_cleanly_on_half_close(wire, lease):
+    """When the client says that it will send no more requests, the server ends the call with OK."""
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
     assert renew(stream, lease(600)).TTL == 600
     stream.half_close()
@@ -173,7 +185,10 @@ def test_keep_alive_ends_cleanly_on_half_close(wire, lease):
 
 
 def test_lease_of_a_thousand_keys(wire, prefix):
+    """All 1,000 keys are listed for the lease, and revoking it deletes them in one revision."""
     lease_id = wire.grant(600).ID
+
+    # A transaction may have at most 128 operations.
     for start in range(0, 1000, 100):
         wire.txn(success=[op_put(prefix + b"%04d" % (start + step), lease=lease_id) for step in range(100)])
     before = wire.revision()

@@ -1,6 +1,10 @@
 """Lease expiry, renewal and restarts. These tests run in real time.
 
 All waits are condition-based. Lower bounds come from the clock, upper bounds only from the retrier.
+
+`fresh(*flags)` starts an empty server for one test and returns a raw gRPC connection to it. `quick` is a connection to
+a shared server that grants leases as short as one second. `prefix` is a key that no other test uses, and no key begins
+with it yet.
 """
 
 import threading
@@ -26,6 +30,8 @@ def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
 
     assert [(event.type, event.kv.key) for event in response.events] == [(1, b"a"), (1, b"b"), (1, b"c")]  # 1: DELETE
     assert {event.kv.mod_revision for event in response.events} == {revision + 1}
+
+    # A TTL of -1 means that the lease does not exist.
     assert wire.time_to_live(lease).TTL == -1
     assert wire.leases() == []
 
@@ -41,10 +47,13 @@ def test_lease_without_keys_expires_without_a_revision(fresh):
     wire = fresh()
     lease = wire.grant(1).ID
     until(lambda: lease not in wire.leases(), "expiry")
+
+    # A new store begins at revision 1.
     assert wire.revision() == 1
 
 
 def test_keep_alive_prolongs(quick, prefix):
+    """Of two one-second leases, only the older one is renewed. Without the renewals it would expire first."""
     kept = quick.grant(1).ID
     abandoned = quick.grant(1).ID
     quick.put(prefix + b"kept", lease=kept)
@@ -71,6 +80,7 @@ def test_keep_alive_prolongs(quick, prefix):
 
 
 def test_put_does_not_prolong(quick, prefix):
+    """A key is put with a one-second lease again and again. If a put renewed the lease, none would ever be refused."""
     lease = quick.grant(1).ID
 
     def put_and_look():
@@ -94,6 +104,9 @@ def test_time_to_live_falls_and_keep_alive_lifts_it(quick):
 
 
 def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
+    """The lease has used up part of its 100 seconds before the restart, and has more time left afterwards
+    than before.
+    """
     wire = fresh()
     lease = wire.grant(100).ID
     wire.put(b"a", lease=lease)
@@ -106,6 +119,7 @@ def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
     assert response.grantedTTL == 100
     assert sorted(response.keys) == [b"a", b"b"]
 
+    # The keys are still attached, so revoking the lease deletes both in one revision.
     revision = wire.revision()
     assert wire.revoke(lease).header.revision == revision + 1
     assert wire.range(b"\0", b"\0").count == 0

@@ -1,4 +1,12 @@
-"""Size limits on requests, messages and transactions."""
+"""Size limits on requests, messages and transactions.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+`refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
+
+MAX_REQUEST is the default of --max-request-bytes, 1.5 MiB. gRPC itself accepts messages that are 512 KiB larger,
+MAX_MESSAGE.
+"""
 
 import re
 
@@ -21,12 +29,14 @@ def test_largest_value(wire):
 
 
 def test_value_that_is_too_large(wire, prefix):
+    """The value alone is as large as the limit, so with its key the request exceeds it."""
     with refused(TOO_LARGE):
         wire.put(prefix, b"x" * MAX_REQUEST)
     assert wire.range(prefix).count == 0
 
 
 def test_txn_that_is_too_large(wire, prefix):
+    """Each put of 800 kB would fit alone, but the limit applies to the whole transaction."""
     before = wire.revision()
     with refused(TOO_LARGE):
         wire.txn(success=[op_put(prefix + b"%d" % number, b"x" * 800_000) for number in range(2)])
@@ -50,4 +60,5 @@ def test_max_request_bytes_is_configurable(fresh):
 
 
 def test_read_of_a_large_key_is_not_limited(wire, prefix):
+    """The request is larger than MAX_REQUEST, but that limit applies only to writes."""
     assert wire.range(prefix + b"x" * MAX_REQUEST).count == 0

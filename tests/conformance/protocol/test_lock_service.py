@@ -1,4 +1,12 @@
-"""The Lock and Election services, for clients that do not implement locks themselves."""
+"""The Lock and Election services, for clients that do not implement locks themselves.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `prefix` is a key that no other test uses,
+and no key begins with it yet. `lease(ttl=600, lease_id=0)` grants a lease and returns its ID. Where servers differ,
+`expected(case)` is this server's entry in the table in differences.py.
+
+`lock` and `campaign` start a call in the background, and its `result()` waits until it has won. A contender's key is
+the name, a slash, and its lease ID in hexadecimal.
+"""
 
 import grpc
 import pytest
@@ -45,6 +53,9 @@ def refused_as_unknown(call, text):
 
 
 def test_lock_passes_from_one_lease_to_the_next(wire, prefix, lease):
+    """Three leases ask for one lock and get it in that order. The first holder unlocks, and the second
+    loses its lease.
+    """
     first = lease()
     second = lease()
     third = lease()
@@ -70,6 +81,8 @@ def test_lock_passes_from_one_lease_to_the_next(wire, prefix, lease):
 
 def test_lock_without_a_lease_gets_one_of_a_minute(wire, prefix):
     held = lock(wire, prefix).result()
+
+    # The server granted a lease itself, and the key ends with its ID.
     granted = int(held.key.removeprefix(prefix + b"/"), 16)
     assert wire.time_to_live(granted).grantedTTL == 60
     wire.revoke(granted)
@@ -85,6 +98,9 @@ def test_a_waiter_that_gives_up_leaves_no_key(wire, prefix, lease, kind):
 
 
 def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
+    """The waiter's lease is revoked, which deletes its key, and then the holder unlocks. The waiter must be refused.
+    etcd 3.4 does not check this, and reports the lock as acquired.
+    """
     holder = lock(wire, prefix, lease()).result()
     waiter = lease()
     waiting = lock(wire, prefix, waiter)
@@ -100,6 +116,7 @@ def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
 
 
 def test_errors_have_no_code(wire, prefix):
+    """These services report every error as UNKNOWN: an unknown lease, an empty key, no leader, and a missing field."""
     refused_as_unknown(lock(wire, prefix, 12345).result, "etcdserver: requested lease not found")
     refused_as_unknown(lambda: unlock(wire, b""), "etcdserver: key is not provided")
     refused_as_unknown(
@@ -115,6 +132,9 @@ def test_errors_have_no_code(wire, prefix):
 
 
 def test_election(wire, prefix, lease):
+    """One candidate leads, changes its value twice and resigns to a second. An observer sees each of the
+    four values.
+    """
     first = lease()
     second = lease()
 
@@ -145,6 +165,7 @@ def test_election(wire, prefix, lease):
     assert next(values) == b"b"
     observed.cancel()
 
+    # The former leader can no longer proclaim.
     refused_as_unknown(
         lambda: wire.call(methods.PROCLAIM, election_pb2.ProclaimRequest(leader=won, value=b"x")),
         "election: not leader",

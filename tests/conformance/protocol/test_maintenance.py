@@ -1,4 +1,15 @@
-"""Status, alarms and the space quota."""
+"""Status, alarms and the space quota.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+`refused(ERROR)` asserts that its block fails with exactly that gRPC code and message. Where servers differ,
+`expected(case)` is this server's entry in the table in differences.py. A test marked `unsafe` is left out on the
+servers for which that table says so. `newest_rules` skips a test on etcd before 3.7.
+
+`wire.alarm(action, member, type)` returns the alarms that it listed or changed, and `alarms` turns them into (member,
+type) pairs. `full` is a connection to a server with an active NOSPACE alarm, the key "old", and the key "leased" on
+lease 77.
+"""
 
 import hashlib
 import re
@@ -53,6 +64,7 @@ def test_applied_index_rises_with_writes_and_not_with_reads(wire, prefix):
 
 
 def test_alarm_is_activated_listed_and_deactivated(fresh):
+    """Activating an alarm twice lists it once. Each change responds with the alarm that it concerned."""
     wire = fresh()
     member = wire.status().header.member_id
     assert alarms(wire.alarm(ACTIVATE, member, NOSPACE)) == [(member, NOSPACE)]
@@ -64,6 +76,7 @@ def test_alarm_is_activated_listed_and_deactivated(fresh):
 
 
 def test_alarms_can_be_listed_by_type(fresh):
+    """NOSPACE is raised for this member and for a made-up member 42. Listing by type finds both, and no other type."""
     wire = fresh()
     member = wire.status().header.member_id
     wire.alarm(ACTIVATE, member, NOSPACE)
@@ -73,6 +86,7 @@ def test_alarms_can_be_listed_by_type(fresh):
 
 
 def test_deactivation_must_match_member_and_type(fresh):
+    """Neither another member ID nor another type deactivates anything, so the alarm stays."""
     wire = fresh()
     member = wire.status().header.member_id
     wire.alarm(ACTIVATE, member, NOSPACE)
@@ -93,6 +107,7 @@ def test_alarm_survives_a_restart(fresh):
 
 
 def test_alarm_header(fresh, expected):
+    """The response has the member's ID in its header, except on etcd 3.4."""
     wire = fresh()
     header = wire.alarm(GET).header
     assert (header.member_id != 0) == (expected("alarm: header") == "filled")
@@ -137,11 +152,13 @@ def test_nospace_refuses_what_takes_space(full):
 
 
 def test_nospace_refuses_a_txn_whose_untaken_branch_puts(full):
+    """The comparison holds, so only the read would run. The put in the failure branch is enough for a refusal."""
     with refused(NO_SPACE):
         full.txn([compare(b"old", "version", ">", 0)], [op_range(b"old")], [op_put(b"k")])
 
 
 def test_nospace_lets_everything_else_pass(full):
+    """Reads, deletions, compaction and revocation still work, so that an operator can free space."""
     assert full.get(b"old").value == b"v"
     assert full.txn(success=[op_range(b"old"), op_delete(b"nothing")]).succeeded
     assert full.delete(b"old").deleted == 1
@@ -152,6 +169,7 @@ def test_nospace_lets_everything_else_pass(full):
 
 
 def test_nospace_comes_after_the_static_checks(full):
+    """This put has no key and also meets the alarm. The malformed request is what is reported."""
     with refused(KEY_NOT_PROVIDED):
         full.put(b"")
 
@@ -177,6 +195,9 @@ def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
 
 
 def test_exceeded_quota_raises_the_alarm(fresh):
+    """Values of 1 MB are written until the quota of 16 MiB is exceeded. From then on even a small put is refused, while
+    reads and deletions work.
+    """
     wire = fresh(f"--quota-backend-bytes={16 * 1024 * 1024}")
     member = wire.status().header.member_id
 
@@ -196,6 +217,9 @@ def defragment(wire):
 
 
 def test_what_was_deleted_and_compacted_leaves_room_under_the_quota(fresh):
+    """After the quota is exceeded, an operator deletes, compacts, defragments and clears the alarm. Then 10 MB must fit
+    into the 16 MiB again.
+    """
     wire = fresh(f"--quota-backend-bytes={16 * 1024 * 1024}")
     with refused(NO_SPACE):
         for number in range(100):
@@ -220,6 +244,7 @@ def test_negative_quota_is_no_quota(fresh):
 
 
 def test_snapshot_is_a_database_and_its_hash(wire, prefix):
+    """The stream has the database in parts, each with the number of bytes still to come, and then its SHA-256 hash."""
     wire.put(prefix, b"x" * 100_000)
 
     call = wire.channel.unary_stream(methods.SNAPSHOT.path, None, methods.SNAPSHOT.response.FromString)
@@ -237,6 +262,7 @@ def test_snapshot_is_a_database_and_its_hash(wire, prefix):
 
 
 def test_what_the_hashes_cover(fresh, expected):
+    """Two intended differences: whether Hash covers roles, and what HashKV returns at the compacted revision."""
     wire = fresh()
     revision = [wire.put(b"key", value).header.revision for value in (b"1", b"2")][-1]
     of_database = rpc_pb2.HashRequest()
@@ -247,6 +273,8 @@ def test_what_the_hashes_cover(fresh, expected):
     same = wire.call(methods.HASH, of_database).hash == before
     assert ("same" if same else "different") == expected("hash: after a change of roles")
 
+    # The compaction removes the first value. A hash that is computed afterwards therefore differs, while etcd returns
+    # the one that it remembered.
     before = wire.call(methods.HASH_KV, of_keys).hash
     wire.compact(revision, physical=True)
     try:
@@ -257,6 +285,7 @@ def test_what_the_hashes_cover(fresh, expected):
 
 
 def test_downgrade_is_checked(newest_rules, wire):
+    """Only the previous minor version is a valid target. The response names the current version."""
     major, minor, _ = wire.status().version.split(".")
 
     def validate(version):
@@ -274,6 +303,9 @@ def test_downgrade_is_checked(newest_rules, wire):
 
 
 def test_downgrade_can_begin(fresh, expected):
+    """Recent releases of etcd accept this. The bundled server refuses, because it has no older format to
+    downgrade to.
+    """
     wire = fresh()
     major, minor, _ = wire.status().version.split(".")
     request = rpc_pb2.DowngradeRequest(action="ENABLE", version=f"{major}.{int(minor) - 1}")
@@ -287,6 +319,7 @@ def test_downgrade_can_begin(fresh, expected):
 
 
 def test_defragmentation_frees_space_and_keeps_the_data(fresh):
+    """19 of 20 values of 1 MB are deleted and compacted. The file shrinks only when it is defragmented."""
     wire = fresh()
     for number in range(20):
         wire.put(b"k%02d" % number, b"x" * 1_000_000)
@@ -298,6 +331,7 @@ def test_defragmentation_frees_space_and_keeps_the_data(fresh):
     defragment(wire)
     assert wire.status().dbSize < 5_000_000
 
+    # Both old and new data must survive a kill and a restart on the rewritten file.
     wire.put(b"new", b"v")
     wire.server.crash()
     assert wire.get(b"k00").value == b"x" * 1_000_000

@@ -1,4 +1,8 @@
-"""Every etcd API method is either served or listed as unsupported in the table of differences."""
+"""Every etcd API method is either served or listed as unsupported in the table of differences.
+
+`fresh(*flags)` starts an empty server for one test and returns a raw gRPC connection to it. Where servers differ,
+`expected(case)` is this server's entry in the table in differences.py.
+"""
 
 import grpc
 import pytest
@@ -34,6 +38,7 @@ def status_code(wire, path):
 
 
 def test_methods_are_served_or_named(fresh, expected):
+    """An empty request is sent to every method. Exactly those that the table lists may answer UNIMPLEMENTED."""
     wire = fresh()
     refused = {
         path

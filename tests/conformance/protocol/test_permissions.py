@@ -2,6 +2,11 @@
 
 The table has one row per method. The columns are the callers: without a token, with an invalid or an expired one, a
 user who may use the keys under ``m/``, a user who may use none, and root.
+
+`newest_rules` skips a test on etcd before 3.7.
+
+In a row, `who` selects the callers that may make the call (see ALLOWED_CALLERS), `request` builds the request, and
+`answer` is the status that those callers get. All others must be refused.
 """
 
 from __future__ import annotations
@@ -375,6 +380,8 @@ def test_who_may_call_what(auth: AuthServer, call: str) -> None:
     answers = {}
     for caller in CALLERS:
         answers[caller] = auth.status(row.method, row.request(auth), caller)
+
+        # This call has turned authentication off, and the other rows share the server.
         if row.method is methods.AUTH_DISABLE and caller == "root":
             auth.enable()
 

@@ -1,4 +1,10 @@
-"""gRPC itself: unknown methods and services, undecodable bytes, deadlines, health, metadata."""
+"""gRPC itself: unknown methods and services, undecodable bytes, deadlines, health, metadata.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `prefix` is a key that no other test uses,
+and no key begins with it yet. `refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
+
+`raw` sends and receives encoded protobuf bytes. In a health response, the bytes 08 01 mean "status: SERVING".
+"""
 
 import grpc
 import pytest
@@ -41,7 +47,10 @@ def test_undecodable_request_on_a_stream_ends_it(wire):
 
 
 def test_unknown_fields_are_ignored_in_a_nested_message(wire, prefix):
+    """A transaction is encoded by hand, so that the put inside it can have a field that no server knows."""
     op = rpc_pb2.PutRequest(key=prefix, value=b"v").SerializeToString() + b"\xfa\x3f\x03abc"  # field 1023
+
+    # 0x12 starts field 2, which is `request_put` in an operation and `success` in a transaction.
     request_op = b"\x12" + bytes([len(op)]) + op
     request = b"\x12" + bytes([len(request_op)]) + request_op
 
@@ -55,6 +64,7 @@ def test_health_of_the_server_is_serving(wire):
 
 def test_health_of_an_unknown_service(wire):
     with refused((grpc.StatusCode.NOT_FOUND, "unknown service")):
+        # The bytes ask about the service "foo".
         raw(wire, "/grpc.health.v1.Health/Check", b"\x0a\x03foo")
 
 
@@ -75,6 +85,7 @@ def test_metadata_is_accepted(wire, prefix, metadata):
 
 
 def test_many_concurrent_calls_on_one_channel(wire, prefix):
+    """200 puts are in flight at once. Each must get its own revision, and the revisions must have no gap."""
     put = wire.channel.unary_unary("/etcdserverpb.KV/Put", response_deserializer=rpc_pb2.PutResponse.FromString)
     calls = [
         put.future(rpc_pb2.PutRequest(key=prefix + b"%d" % number).SerializeToString(), timeout=10)

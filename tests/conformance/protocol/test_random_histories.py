@@ -2,6 +2,10 @@
 
 This checks the state machine against real etcd far beyond what handwritten tests could cover. It also checks the
 bundled server against its own state machine, through the log, disk and network.
+
+Where servers differ, `expected(case)` is this server's entry in the table in differences.py.
+
+`machine` is the bundled server's state machine, called directly in this process.
 """
 
 from __future__ import annotations
@@ -26,6 +30,7 @@ REQUESTS = 1500
 @pytest.mark.parametrize("seed", [20, 21])
 @pytest.mark.slow
 def test_random_requests_are_answered_alike(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
+    # etcd before 3.7 includes the lease in a keys-only read, so its responses would differ from the machine's.
     if expected("range: lease of a keys-only read") == "there":
         pytest.skip("the machine answers as the newest etcd does")
 
@@ -48,6 +53,8 @@ def test_random_requests_are_answered_alike(server_kind: str, seed: int, expecte
                 )
 
             refused += isinstance(ours, tuple) and len(ours) == 2  # a code and a message
+
+            # Finish any compaction that the request has begun.
             for _ in machine.sm.compaction_steps():
                 pass
 

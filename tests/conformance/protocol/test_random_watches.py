@@ -1,4 +1,10 @@
-"""Random watchers and writes, on a server and on the state machine. Each watcher must see the same sequence."""
+"""Random watchers and writes, on a server and on the state machine. Each watcher must see the same sequence.
+
+Where servers differ, `expected(case)` is this server's entry in the table in differences.py.
+
+`machine` is the bundled server's state machine, called directly in this process. "Ours" is what it delivers, and
+"theirs" is what the server delivers.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +112,10 @@ def size(received: Received) -> int:
 
 @pytest.mark.parametrize("seed", [30])
 def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
+    """Each step creates or cancels a watcher, or writes, on both sides, and then compares what the watchers
+    received.
+    """
+    # This entry identifies etcd before 3.7.
     if expected("range: lease of a keys-only read") == "there":
         pytest.skip("the machine answers as the newest etcd does")
 
@@ -140,5 +150,6 @@ def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expect
             if ours != theirs:
                 pytest.fail(f"seed {seed}, step {number}: {kind}\n{request}\nmachine: {ours}\n{server_kind}: {theirs}")
 
+        # The comparison proves nothing unless the watchers received a fair number of responses.
         assert received_count > STEPS // 5
         wire.close()

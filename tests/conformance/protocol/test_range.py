@@ -1,4 +1,17 @@
-"""Range: intervals, revisions, limit, count, more, sorting, filters."""
+"""Range: intervals, revisions, limit, count, more, sorting, filters.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+`lease(ttl=600, lease_id=0)` grants a lease and returns its ID. `refused(ERROR)` asserts that its block fails with
+exactly that gRPC code and message. Where servers differ, `expected(case)` is this server's entry in the table in
+differences.py. A test marked `unsafe` is left out on the servers for which that table says so.
+
+`letters` is a prefix with the keys a to e. Their ascending order is "dbeac" by version, "dbaec" by create revision,
+"dabce" by mod revision and "eabdc" by value. `names` and `read_names` return the keys of a response in this form.
+
+`history` is a prefix with the keys a to d, and the revision `before` they were written. Counted from there, a, b, c and
+d were created at 1, 2, 3 and 4, and b and a were modified at 5 and 6.
+"""
 
 import grpc
 import pytest
@@ -54,12 +67,14 @@ def test_half_open_interval(wire, letters):
 
 
 def test_open_end_includes_everything_above(wire, letters):
+    """A range end of NUL means no upper bound. Keys of other tests may follow, so only the first two are compared."""
     found = wire.range(letters + b"d", b"\0")
     assert keys(found.kvs)[:2] == [letters + b"d", letters + b"e"]
     assert found.count == len(found.kvs)
 
 
 def test_all_keys(fresh):
+    """NUL as both the key and the range end selects the whole store."""
     wire = fresh()
     for key in (b"\0", b"a", b"\xff\xff"):
         wire.put(key)
@@ -142,6 +157,7 @@ def test_negative_limit_is_no_limit(wire, letters):
 
 
 def test_limit_at_an_old_revision(wire, prefix):
+    """The key "0" sorts first, but was written after the revision. It must affect neither the result nor the count."""
     for name in (b"a", b"b"):
         wire.put(prefix + name)
     revision = wire.revision()
@@ -154,6 +170,7 @@ def test_limit_at_an_old_revision(wire, prefix):
 
 
 def test_count_only_ignores_limit_and_filters(wire, letters):
+    """The filter excludes every key and the limit is 2, yet all five keys are counted."""
     response = wire.range(letters, end_of(letters), count_only=True, limit=2, min_mod_revision=2**60)
     assert list(response.kvs) == []
     assert response.count == 5
@@ -166,6 +183,9 @@ def test_keys_only_leaves_out_values(wire, letters):
 
 
 def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
+    """A keys-only read equals a full read without the value. Since 3.7 it also lacks the lease, because it is served
+    from an index that stores none.
+    """
     attached = lease()
     wire.put(prefix, b"1")
     wire.put(prefix, b"2", lease=attached)
@@ -177,6 +197,8 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
     if expected("range: lease of a keys-only read") == "missing":
         full.lease = 0
     assert bare == full
+
+    # Sorting by value needs the full records, so here every server returns the lease.
     assert wire.get(prefix, keys_only=True, sort_target=VALUE).lease == attached
 
 
@@ -187,6 +209,7 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
 )
 @pytest.mark.parametrize("sort", [NONE, ASCEND, DESCEND], ids=["none", "ascend", "descend"])
 def test_sorting(wire, letters, target, order, sort):
+    """With a sort target but no order, the result is ascending."""
     found = read_names(wire, letters, sort_order=sort, sort_target=target)
     assert found == (order[::-1] if sort == DESCEND else order)
 
@@ -206,11 +229,15 @@ def test_sort_by_value_with_keys_only_uses_the_values(wire, letters):
 
 @pytest.mark.parametrize(("sort", "found"), [(NONE, "ab"), (ASCEND, "ea")], ids=["none", "ascend"])
 def test_unordered_sort_cuts_by_key_first(wire, letters, sort, found):
+    """With a sort target but no order, etcd first cuts by key (to a, b and c) and sorts only those. With an explicit
+    order it sorts all five keys before it applies the limit.
+    """
     assert read_names(wire, letters, sort_order=sort, sort_target=VALUE, limit=2) == found
 
 
 @pytest.mark.parametrize("target", [VERSION, CREATE, MOD, VALUE], ids=["version", "create", "mod", "value"])
 def test_unordered_sort_fetches_one_more_than_the_limit(wire, letters, target):
+    """A sort target without an order sorts only the first three keys, a, b and c, when the limit is 2."""
     # limit + 1 keys are fetched to know whether there are more; all of them are sorted, and the first are kept
     of_three = {VERSION: "ba", CREATE: "ba", MOD: "ab", VALUE: "ab"}[target]
     response = wire.range(letters, end_of(letters), sort_target=target, limit=2)
@@ -221,6 +248,7 @@ def test_unordered_sort_fetches_one_more_than_the_limit(wire, letters, target):
 
 @pytest.mark.parametrize("order", [3, 7, -1])
 def test_unknown_sort_order(wire, letters, order, expected):
+    """Only 0, 1 and 2 are sort orders. Others are refused since 3.6, and were ignored before."""
     answer = expected("range: unknown sort_order")
     if answer == "refused":
         with refused(INVALID_SORT):
@@ -238,12 +266,14 @@ def test_unknown_sort_target(wire, letters, target):
 
 @pytest.mark.unsafe("range: unknown sort_target")
 def test_unknown_sort_target_of_a_missing_key(wire, prefix):
+    """The option is checked even when there is nothing to sort."""
     with refused(INVALID_SORT):
         wire.range(prefix, sort_target=9)
 
 
 @pytest.mark.unsafe("range: unknown sort_target")
 def test_empty_key_is_refused_before_the_sort_option(wire):
+    """The request has two mistakes: no key, and an unknown sort target. The first one is reported."""
     with refused(KEY_NOT_PROVIDED):
         wire.range(b"", sort_target=9)
 
@@ -276,6 +306,7 @@ def test_filter_by_revision(wire, history, field, offset, found):
 
 
 def test_count_ignores_filters(wire, history):
+    """Only a passes the filter, but the count includes all four keys."""
     prefix, before = history
     response = wire.range(prefix, end_of(prefix), min_mod_revision=before + 6)
     assert names(response, prefix) == "a"
@@ -285,6 +316,7 @@ def test_count_ignores_filters(wire, history):
 
 @pytest.mark.parametrize(("limit", "found", "more"), [(1, "c", True), (2, "cd", False), (3, "cd", False)])
 def test_more_is_counted_after_the_filters(wire, history, limit, found, more):
+    """Only c and d pass the filter, so `more` is true only if the limit cuts off one of those two."""
     prefix, before = history
     response = wire.range(prefix, end_of(prefix), max_mod_revision=before + 4, limit=limit)
     assert names(response, prefix) == found
@@ -304,6 +336,9 @@ def test_negative_minimum_filters_nothing(wire, history, field):
 
 
 def test_filter_with_unordered_sort_sorts_before_the_limit(wire, prefix):
+    """Without a filter, a sort target without an order sorts only the first limit + 1 keys. Any filter, even one that
+    all keys pass, makes the server sort all of them, so the smallest value is found in the last key.
+    """
     for name, value in ((b"1", b"b"), (b"2", b"c"), (b"3", b"a")):
         wire.put(prefix + name, value)
     fields = {"sort_target": VALUE, "limit": 1, "min_mod_revision": 1}
@@ -311,6 +346,7 @@ def test_filter_with_unordered_sort_sorts_before_the_limit(wire, prefix):
 
 
 def test_filter_on_a_single_key(wire, prefix):
+    """The key is newer than the filter allows. It is left out of the result, but still counted."""
     revision = wire.put(prefix).header.revision
     response = wire.range(prefix, max_mod_revision=revision - 1)
     assert list(response.kvs) == []
@@ -318,6 +354,7 @@ def test_filter_on_a_single_key(wire, prefix):
 
 
 def test_result_of_several_megabytes_comes_in_one_message(wire, prefix):
+    """The 6 MB exceed both the limit on requests and gRPC's default limit of 4 MiB on received messages."""
     for number in range(6):
         wire.put(prefix + b"%d" % number, b"x" * 1_000_000)
     assert sum(len(kv.value) for kv in wire.range(prefix, end_of(prefix)).kvs) == 6_000_000
@@ -325,6 +362,10 @@ def test_result_of_several_megabytes_comes_in_one_message(wire, prefix):
 
 
 def test_range_stream_sends_the_same_in_parts(wire, prefix, expected):
+    """Joined, the parts of RangeStream equal the response of Range. Only the last part has the header, `more` and
+    `count`.
+    """
+    # etcd has this method since 3.7.
     if methods.KV_RANGE_STREAM.path in expected("methods: not served"):
         return
     wire.txn(success=[op_put(prefix + b"%02d" % number, b"x" * 60_000) for number in range(20)])

@@ -12,6 +12,10 @@ from tests.support.servers import running
 
 
 def test_keys_leases_and_users_are_restored_without_history_and_alarms(fresh_server, tmp_path):
+    """A snapshot of the server under test is restored into a new data directory for the bundled server. The key, its
+    lease and the user must be there, but not the alarm or the key's old value.
+    """
+
     def facts(client: coord.Client) -> list[object]:
         keys = [client.get("k"), client.lease.time_to_live(lease, keys=True).keys]
         return [*keys, client.auth.users()]
@@ -31,5 +35,7 @@ def test_keys_leases_and_users_are_restored_without_history_and_alarms(fresh_ser
     with running("bundled", data_dir=tmp_path / "data") as server, coord.connect(server.endpoint, timeout=20) as client:
         assert facts(client) == expected
         assert not client.maintenance.alarms()
+
+        # Revision 2 is the put of "old".
         with pytest.raises(Compacted):
             client.get("k", revision=2)

@@ -1,4 +1,12 @@
-"""Txn: branches, order of effects, revisions in headers, what a rejected transaction leaves behind."""
+"""Txn: branches, order of effects, revisions in headers, what a rejected transaction leaves behind.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `compacting` is a connection to a shared
+server that tests may compact. `prefix` is a key that no other test uses, and no key begins with it yet.
+`refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
+
+The arguments of `wire.txn` and `op_txn` are the comparisons, the success branch and the failure branch. `response_of`
+unwraps the response to one operation. No lease has the ID 987654321.
+"""
 
 import pytest
 
@@ -76,6 +84,7 @@ def test_range_options_work_in_a_txn(wire, prefix):
     for name in (b"a", b"b", b"c"):
         wire.put(prefix + name, b"v")
 
+    # Sort order 2 is descending.
     fields = {"limit": 2, "sort_order": 2, "keys_only": True}
     found = response_of(wire.txn(success=[op_range(prefix, end_of(prefix), **fields)]).responses[0])
 
@@ -127,6 +136,7 @@ def test_headers_of_ops_have_only_the_revision(wire, prefix, kind):
 
 
 def test_header_of_a_nested_txn_is_present_and_empty(wire, prefix):
+    """As in etcd, the nested transaction's own header is empty, while the put inside it has the revision."""
     response = wire.txn(success=[op_txn(success=[op_put(prefix)])])
     nested = response_of(response.responses[0])
     assert nested.HasField("header")
@@ -135,6 +145,7 @@ def test_header_of_a_nested_txn_is_present_and_empty(wire, prefix):
 
 
 def test_delete_of_nothing_shows_the_old_revision_before_a_put_and_the_new_one_after(wire, prefix):
+    """Each operation reports the revision at its point in the transaction, and only the put raises it."""
     before = wire.revision()
     ops = [op_delete(prefix + b"x"), op_put(prefix + b"a"), op_delete(prefix + b"y")]
     shown = [response_of(op).header.revision for op in wire.txn(success=ops).responses]
@@ -142,6 +153,7 @@ def test_delete_of_nothing_shows_the_old_revision_before_a_put_and_the_new_one_a
 
 
 def test_nested_txn_takes_its_own_branch(wire, prefix):
+    """The outer comparison holds and the inner one fails, so only the inner failure branch writes, which puts b."""
     wire.put(prefix + b"there")
 
     inner = op_txn([missing(prefix + b"there")], [op_put(prefix + b"a")], [op_put(prefix + b"b")])
@@ -162,6 +174,9 @@ def test_deeply_nested_txn(wire, prefix):
 
 
 def test_nested_compare_does_not_see_effects_of_the_outer_txn(wire, prefix):
+    """All comparisons are evaluated before any operation runs, so the key that the outer put creates is
+    still missing.
+    """
     inner = op_txn([missing(prefix)], [op_put(prefix + b"unseen")], [op_put(prefix + b"seen")])
     response = wire.txn(success=[op_put(prefix, b"v"), inner])
     assert response_of(response.responses[1]).succeeded
@@ -170,6 +185,9 @@ def test_nested_compare_does_not_see_effects_of_the_outer_txn(wire, prefix):
 
 @pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
 def test_ignoring_does_not_see_a_key_made_by_the_txn(wire, prefix, option):
+    """A nested put asks to keep the value or lease of a key that does not exist. That refuses the whole transaction,
+    including the valid put before it.
+    """
     before = wire.revision()
     inner = op_txn(success=[op_put(prefix, **{option: True})])
 
@@ -190,6 +208,7 @@ def test_unknown_lease_undoes_the_whole_txn(wire, prefix):
 
 
 def test_revision_of_the_txn_itself_is_still_the_future(wire, prefix):
+    """The read asks for the revision that the put in the same transaction is about to create."""
     with refused(FUTURE):
         wire.txn(success=[op_put(prefix), op_range(prefix, revision=wire.revision() + 1)])
 
@@ -204,6 +223,9 @@ def test_compacted_read_undoes_the_whole_txn(compacting, prefix):
 
 @pytest.mark.parametrize("writing", [False, True], ids=["read only", "writing"])
 def test_negative_revision_in_a_txn_is_compacted_after_a_compaction(compacting, prefix, writing):
+    """A plain read takes revision -1 to mean the current one. Inside a transaction, etcd compares it with the compacted
+    revision and refuses it.
+    """
     compacting.compact(compacting.put(prefix, b"v").header.revision)
     assert compacting.get(prefix, revision=-1).value == b"v"
     ops = [op_range(prefix, revision=-1)] + ([op_put(prefix + b"new")] if writing else [])
@@ -221,6 +243,7 @@ def test_negative_revision_in_a_txn_is_compacted_after_a_compaction(compacting, 
     ids=["unknown lease", "ignore_value of nothing", "future revision"],
 )
 def test_branch_not_taken_is_not_checked_against_the_store(wire, prefix, untaken):
+    """Each of these operations would be refused if it ran. It is in the failure branch, and the comparison holds."""
     response = wire.txn([missing(prefix)], [op_put(prefix + b"a")], [untaken(prefix)])
     assert response.succeeded
 
@@ -233,6 +256,7 @@ def test_nested_refusal_undoes_the_outer_txn(wire, prefix):
 
 
 def test_two_deletes_may_overlap(wire, prefix):
+    """Unlike a put and a delete, two deletes may cover the same key. The second finds it already gone."""
     wire.put(prefix + b"a")
     wire.put(prefix + b"b")
     response = wire.txn(success=[op_delete(prefix, end_of(prefix)), op_delete(prefix + b"a")])

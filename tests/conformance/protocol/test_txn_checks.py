@@ -1,4 +1,16 @@
-"""Checks before a transaction runs, and their order: empty keys and ops, duplicate keys, too many ops."""
+"""Checks before a transaction runs, and their order: empty keys and ops, duplicate keys, too many ops.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+`refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
+
+The arguments of `wire.txn` and `op_txn` are the comparisons, the success branch and the failure branch. A test of the
+order sends a request with two mistakes, and the error shows which is checked first: an empty key gives
+KEY_NOT_PROVIDED, and EMPTY_OP, an operation with no request in it, gives KEY_NOT_FOUND.
+
+A transaction must not put a key twice, or put a key that it deletes (DUPLICATE_KEY). Each of its lists may have 128
+entries (TOO_MANY_OPS). A nested transaction's budget is 128 minus the longest list around it.
+"""
 
 import pytest
 
@@ -35,6 +47,7 @@ def always_true(prefix):
     ids=["range", "put", "delete", "value given", "lease given", "nested put", "nested compare"],
 )
 def test_ops_of_both_branches_are_checked(wire, branch, op, error):
+    """A malformed operation refuses the transaction even in the failure branch, which would not run here."""
     with refused(error):
         wire.txn(**{branch: [op]})
 
@@ -63,6 +76,7 @@ def test_success_is_checked_before_failure(wire):
 
 
 def test_number_of_ops_is_checked_first(wire):
+    """Every key here is empty, but the 129 operations are what is reported."""
     with refused(TOO_MANY_OPS):
         wire.txn([compare(b"", "version", "=", 0)], [op_put(b"")] * 129)
 
@@ -84,6 +98,7 @@ def test_key_put_twice(wire, prefix, branch):
 
 
 def test_branches_are_independent_of_each_other(wire, prefix):
+    """Both branches put the same key. That is no duplicate, because only one of them runs."""
     assert wire.txn([always_true(prefix)], [op_put(prefix)], [op_put(prefix), op_delete(prefix + b"x")]).succeeded
 
 
@@ -97,12 +112,16 @@ def test_put_of_a_deleted_key(wire, prefix, first, kind):
 
 
 def test_put_next_to_a_deleted_range(wire, prefix):
+    """A range excludes its end, so the put of c does not overlap the deletion."""
     response = wire.txn(success=[op_delete(prefix + b"a", prefix + b"c"), op_put(prefix + b"c")])
     assert response.succeeded
 
 
 @pytest.mark.parametrize("put_first", [True, False])
 def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
+    """The deletion covers every key from k on, including the zz that is put. etcd's check misses this overlap, so the
+    transaction runs: the key is deleted again if the put comes first, and stays otherwise.
+    """
     wire = fresh()
     stream = wire.watch()
     stream.create(b"\0", b"\0")
@@ -111,6 +130,8 @@ def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
     revision = wire.txn(success=ops if put_first else ops[::-1]).header.revision
 
     events = stream.events(2 if put_first else 1)
+
+    # Event type 0 is a put, and 1 is a deletion.
     assert [(event.type, event.kv.key, event.kv.mod_revision) for event in events] == [
         (kind, b"zz", revision) for kind in ((0, 1) if put_first else (0,))
     ]
@@ -122,11 +143,13 @@ def test_nested_put_of_an_outer_key(wire, prefix):
 
 
 def test_nested_put_before_an_outer_put(wire, prefix):
+    """The nested put is in a branch that would not run, and still counts as a duplicate."""
     with refused(DUPLICATE_KEY):
         wire.txn(success=[op_txn(failure=[op_put(prefix)]), op_put(prefix)])
 
 
 def test_two_nested_txns_put_one_key(wire, prefix):
+    """The second put is in a branch that would not run, and still counts as a duplicate."""
     with refused(DUPLICATE_KEY):
         wire.txn(success=[op_txn(success=[op_put(prefix)]), op_txn(failure=[op_put(prefix)])])
 
@@ -148,6 +171,8 @@ def test_nested_delete_of_an_outer_put(wire, prefix):
 @pytest.mark.parametrize("deleting", ["success", "failure"])
 @pytest.mark.parametrize("putting", ["success", "failure"])
 def test_nested_delete_then_nested_put(wire, prefix, deleting, putting):
+    """A put conflicts with the deletion in an earlier nested transaction, whichever branches the two are in."""
+
     def nested(branch, op):
         return op_txn(success=[op]) if branch == "success" else op_txn(failure=[op])
 
@@ -157,6 +182,9 @@ def test_nested_delete_then_nested_put(wire, prefix, deleting, putting):
 
 
 def test_nested_put_then_nested_delete_is_accepted(wire, prefix):
+    """etcd compares a nested put only with the nested deletions before it. In this order both run, and the
+    key is gone.
+    """
     response = wire.txn(success=[op_txn(success=[op_put(prefix)]), op_txn(success=[op_delete(prefix)])])
     deleted = response_of(response_of(response.responses[1]).responses[0])
     assert deleted.deleted == 1
@@ -181,6 +209,7 @@ def test_128_are_enough_and_129_too_many(wire, prefix, part):
 
 
 def test_parts_are_counted_apart(wire, prefix):
+    """The comparisons and each branch have their own limit of 128, so this request must not be refused."""
     wire.txn([always_true(prefix)] * 128, [op_range(prefix)] * 128, [op_range(prefix)] * 128)
 
 
@@ -193,11 +222,13 @@ def test_nested_budget_is_what_the_outer_list_leaves(wire, prefix):
 
 
 def test_nested_budget_counts_the_longest_outer_list(wire, prefix):
+    """The 100 comparisons are the longest outer list, which leaves 28 operations for the nested transaction."""
     with refused(TOO_MANY_OPS):
         wire.txn([always_true(prefix)] * 100, [op_txn(success=[op_range(prefix)] * 29)])
 
 
 def test_nested_txns_do_not_share_their_budget(wire, prefix):
+    """Each of the three may have 125 operations, so 300 in total must not be refused."""
     inner = op_txn(success=[op_range(prefix)] * 100)
     wire.txn(success=[inner, inner, inner])
 

@@ -1,4 +1,12 @@
-"""Compares: every target and operator, missing keys, ranges, malformed messages."""
+"""Compares: every target and operator, missing keys, ranges, malformed messages.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `prefix` is a key that no other test uses,
+and no key begins with it yet.
+
+`holds` sends the comparisons as a transaction, and returns whether it succeeded. A comparison's target is the field of
+the key that it tests, and its result is the operator. `stored` is the record of a key with a lease, version 3 and the
+value "m". `several` is a prefix with the keys a, b and c, which have the versions 1, 2, 1 and the values v, w, v.
+"""
 
 import pytest
 
@@ -40,6 +48,9 @@ def operands(kv, target):
     ],
 )
 def test_operator_has_the_stored_side_on_its_left(wire, stored, target, operator, below, same, above):
+    """Each row says whether `stored <operator> operand` holds for an operand below, equal to and above the
+    stored one.
+    """
     lower, equal, higher = operands(stored, target)
     found = tuple(holds(wire, compare(stored.key, target, operator, operand)) for operand in (lower, equal, higher))
     assert found == (below, same, above)
@@ -66,11 +77,13 @@ def test_values_compare_as_unsigned_bytes(wire, prefix, smaller, larger):
 
 
 def test_unknown_target_is_true(wire, stored):
+    """There is no target 9. etcd treats the two sides as equal, so EQUAL (0) holds whatever the operand is."""
     odd = rpc_pb2.Compare(key=stored.key, target=9, result=0, version=-5)  # type: ignore[arg-type] # by number
     assert holds(wire, odd)
 
 
 def test_unknown_result_is_true(wire, stored):
+    """There is no operator 9. etcd lets such a comparison hold whatever the operand is."""
     odd = rpc_pb2.Compare(key=stored.key, target=0, result=9, version=-5)  # type: ignore[arg-type] # by number
     assert holds(wire, odd)
 
@@ -82,10 +95,12 @@ def test_operand_of_another_target_counts_as_zero(wire, stored):
 
 
 def test_missing_operand_counts_as_zero(wire, prefix):
+    """The comparison is VERSION (0) EQUAL (0) without an operand, and a missing key has version 0."""
     assert holds(wire, rpc_pb2.Compare(key=prefix, target=0, result=0))  # type: ignore[arg-type] # by number
 
 
 def test_missing_operand_of_a_value_counts_as_empty(wire, prefix):
+    """The comparison is VALUE (3) EQUAL (0) without an operand."""
     wire.put(prefix, b"")
     assert holds(wire, rpc_pb2.Compare(key=prefix, target=3, result=0))  # type: ignore[arg-type] # by number
 
@@ -99,10 +114,12 @@ def several(wire, prefix):
 
 
 def test_range_compare_fails_if_one_key_does_not(wire, several):
+    """A comparison over a range must hold for every key, and b has version 2."""
     assert not holds(wire, compare(several, "version", "=", 1, end_of(several)))
 
 
 def test_range_compare_leaves_out_its_end(wire, several):
+    """The range ends at b, whose version 2 would fail the comparison."""
     assert holds(wire, compare(several + b"a", "version", "=", 1, several + b"b"))
 
 
@@ -122,4 +139,5 @@ def test_range_compare_of_values_over_nothing_is_false(wire, prefix):
 
 
 def test_range_compare_over_a_reversed_range_sees_zero(wire, several):
+    """The range from c to a is empty, so it is compared like a missing key, although both keys exist."""
     assert holds(wire, compare(several + b"c", "version", "=", 0, several + b"a"))

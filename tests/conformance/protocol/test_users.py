@@ -1,4 +1,12 @@
-"""The Auth service: user and role management, its errors, and credentials."""
+"""The Auth service: user and role management, its errors, and credentials.
+
+`fresh(*flags)` starts an empty server for one test and returns a raw gRPC connection to it. `refused(ERROR)` asserts
+that its block fails with exactly that gRPC code and message. `newest_rules` skips a test on etcd before 3.7.
+
+BEFORE_ENABLING and AFTER_ENABLING are sequences of requests, each with the status that it must get. `enable` sends the
+successful ones of the first, which turns authentication on with the user "root" and the password "secret". `login`
+returns the metadata entry with a token.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +123,8 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
 
     token = login(wire)
     role = wire.call(methods.ROLE_GET, pb.AuthRoleGetRequest(role="r"), metadata=(token,))
+
+    # The second grant for the range from k to l has replaced READ by WRITE.
     assert list(role.perm) == [permission(b"a", b"\0"), permission(b"k", b"l", "WRITE")]
 
     for method, request, answer in AFTER_ENABLING:
@@ -122,12 +132,19 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
 
     status = wire.call(methods.AUTH_STATUS, pb.AuthStatusRequest())
     assert status.enabled is False
+
+    # The revision counts the changes of users, roles and settings above.
     assert status.authRevision == 11
+
+    # Deleting the role "r" has also taken it away from this user.
     assert wire.call(methods.USER_GET, pb.AuthUserGetRequest(name="cert")).roles == []
     assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK  # never checked
 
 
 def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) -> None:
+    """The caller sends a bcrypt hash in base64. The server checks only the base64, so it also accepts something that is
+    no hash, and the previous password then stops working.
+    """
     wire = fresh(*FLAGS)
     enable(wire)
 
@@ -160,13 +177,17 @@ def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
     token = login(wire)
     write = pb.PutRequest(key=b"k")
 
+    # The fixture's readiness probe has no token, so wait with a request of our own.
     wire.server.probe = False
     wire.server.restart()
     until(lambda: status_of(wire, methods.KV_PUT, write, token) == OK, "the token is valid after the restart")
 
     assert status_of(wire, methods.KV_PUT, write, ("authorization", f"Bearer {token[1]}")) == OK
+
+    # The end of the signature is overwritten.
     assert status_of(wire, methods.KV_PUT, write, ("token", token[1][:-4] + "AAAA")) == statuses.INVALID_AUTH_TOKEN
 
+    # The first new role makes the token outdated. It can still add the second, but can no longer use keys.
     for name in ("new", "newer"):
         assert status_of(wire, methods.ROLE_ADD, pb.AuthRoleAddRequest(name=name), token) == OK
     assert status_of(wire, methods.KV_PUT, write, token) == statuses.AUTH_OLD_REVISION
@@ -175,6 +196,9 @@ def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
 
 
 def test_a_json_web_token_expires_and_the_client_gets_another(fresh: Callable[..., Wire], tmp_path: Path) -> None:
+    """A second token, issued after the client's, shows when the two seconds are over. The client's next put can then
+    succeed only with a new token.
+    """
     (tmp_path / "key").write_text("k" * 32)
     wire = fresh(*FLAGS, f"--auth-token=jwt,sign-method=HS256,priv-key={tmp_path / 'key'},ttl=2s")
     enable(wire)
@@ -188,6 +212,9 @@ def test_a_json_web_token_expires_and_the_client_gets_another(fresh: Callable[..
 
 
 def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
+    """The client's certificate has the name "cert" and no password is given, so it acts as the user "cert", who may
+    write only the key "mine".
+    """
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
     flags = [f"--cert-file={cert}", f"--key-file={key}", "--client-cert-auth", f"--trusted-ca-file={authority.ca}"]
@@ -217,6 +244,8 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
                 root.put("other", "x")  # a token takes precedence
 
             tls = authority.tls("cert")
+
+            # The same certificate also works when it is configured through etcdctl's variables.
             files = {"ENDPOINTS": url, "CACERT": tls.ca, "CERT": tls.cert, "KEY": tls.key}
             variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}
             with patch.dict(os.environ, variables, clear=True), coord.connect() as configured:

@@ -1,4 +1,12 @@
-"""Watch: IDs, creation and its errors, cancellation, empty requests, half-close."""
+"""Watch: IDs, creation and its errors, cancellation, empty requests, half-close.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
+
+`wire.watch()` opens a stream. `stream.create(key, end)` adds a watcher and returns the server's reply, and
+`stream.events(n)` waits for the next n events. A refusal is a reply with `canceled` set and the watch ID -1. A range
+end of NUL means "no upper bound".
+"""
 
 import pytest
 
@@ -98,6 +106,7 @@ def test_empty_range_is_refused(wire, prefix, end):
 
 
 def test_stream_continues_after_a_refused_creation(wire, prefix):
+    """The first range is reversed, so it is refused. It uses up no ID, and the next watcher works."""
     stream = wire.watch()
     stream.create(prefix + b"c", prefix + b"a")
     assert stream.create(prefix).watch_id == 0
@@ -123,6 +132,7 @@ def test_cancel(wire, prefix):
 
 
 def test_no_event_follows_a_cancel(wire, prefix):
+    """Two watchers have the same key, and one is cancelled. Both of the next responses must be for the other."""
     stream = wire.watch()
     stream.create(prefix, watch_id=1)
     stream.create(prefix, watch_id=2)
@@ -144,12 +154,14 @@ def test_cancel_of_an_unknown_id_is_not_answered(wire, prefix):
 
 
 def test_empty_request_is_ignored(wire, prefix):
+    """The empty request gets no reply and does not end the stream, so the next reply is for the new watcher."""
     stream = wire.watch()
     stream.send(rpc_pb2.WatchRequest())
     assert stream.create(prefix).watch_id == 0
 
 
 def test_replies_come_in_the_order_of_the_requests(wire, prefix):
+    """The IDs descend, so replies that were sorted by ID would come in the opposite order."""
     stream = wire.watch()
     for number in range(20):
         stream.request_create(prefix + b"%d" % number, watch_id=100 - number)
@@ -157,6 +169,7 @@ def test_replies_come_in_the_order_of_the_requests(wire, prefix):
 
 
 def test_half_close_leaves_the_watchers(wire, prefix):
+    """The client says that it will send no more requests. Its watcher must keep receiving events."""
     stream = wire.watch()
     stream.create(prefix)
     stream.half_close()
@@ -198,6 +211,7 @@ def test_interval_leaves_out_its_end(wire, prefix):
 
 
 def test_cancelled_call_ends(wire, prefix):
+    """The client cancels the whole gRPC call. A put on the key that it watched must still succeed."""
     stream = wire.watch()
     stream.create(prefix)
     stream.call.cancel()
@@ -206,6 +220,7 @@ def test_cancelled_call_ends(wire, prefix):
 
 
 def test_hasleader_is_accepted(wire, prefix):
+    """With this metadata, etcd's clients ask for a stream that ends if the member has no leader. Here it has one."""
     stream = wire.watch(metadata=(("hasleader", "true"),))
     stream.create(prefix)
     wire.put(prefix)

@@ -1,4 +1,13 @@
-"""Watch: event contents, order and atomicity, filters, previous values, fragments."""
+"""Watch: event contents, order and atomicity, filters, previous values, fragments.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `compacting` is a connection to a shared
+server that tests may compact. `prefix` is a key that no other test uses, and no key begins with it yet. `lease(ttl=600,
+lease_id=0)` grants a lease and returns its ID.
+
+`stream` is a watch stream with one watcher on all keys below `prefix`. Its `receive()` returns the next response, and
+`events(n)` the next n events. `filtered` opens a stream with filters, and then makes a put, a deletion and another put.
+`large` is a prefix with five values of 900 kB.
+"""
 
 import pytest
 
@@ -58,6 +67,8 @@ def test_events_of_a_range_delete_are_in_key_order(wire, prefix, stream):
     for name in (b"b", b"c", b"a"):
         wire.put(prefix + name)
     wire.delete(prefix, end_of(prefix))
+
+    # Skip the events of the puts.
     stream.events(3)
     assert [event.kv.key[-1:] for event in stream.receive().events] == [b"a", b"b", b"c"]
 
@@ -94,6 +105,9 @@ def filtered(wire, prefix, *filters):
 
 
 def test_filter_of_puts(wire, prefix):
+    """NOPUT hides both puts. A second deletion follows them, so a put that slipped through would be among the two
+    events.
+    """
     stream = filtered(wire, prefix, NOPUT)
     wire.delete(prefix)
     assert [event.type for event in stream.events(2)] == [DELETE, DELETE]
@@ -105,6 +119,7 @@ def test_filter_of_deletes(wire, prefix):
 
 
 def test_unknown_filter_is_ignored(wire, prefix):
+    """The only filters are 0 and 1, so with 7 all three events arrive."""
     stream = filtered(wire, prefix, 7)
     assert [event.type for event in stream.events(3)] == [PUT, DELETE, PUT]
 
@@ -126,6 +141,9 @@ def test_previous_values(wire, prefix):
 
 
 def test_previous_value_is_absent_if_it_was_compacted(compacting, prefix):
+    """The watcher starts at the compacted revision. That event still exists, but the value that it replaced
+    does not.
+    """
     compacting.put(prefix, b"1")
     revision = compacting.put(prefix, b"2").header.revision
     compacting.compact(revision, physical=True)
@@ -147,6 +165,9 @@ def large(wire, prefix):
 
 
 def test_large_response_is_split_when_asked(wire, large):
+    """With their previous values, the five deletions make one revision of 4.5 MB. Two of them fit into a message of 2
+    MiB, and every part but the last is marked as a fragment.
+    """
     stream = wire.watch()
     stream.create(large, end_of(large), fragment=True, prev_kv=True)
 
@@ -180,6 +201,9 @@ def test_small_response_is_not_split(wire, prefix):
 
 @pytest.mark.real_time("etcd does not split events that have to wait for the confirmation of their watcher")
 def test_history_is_split_too(wire, large):
+    """The watcher starts in the past, so the five large values are replayed. They too must come in messages below 2
+    MiB.
+    """
     start = wire.get(large + b"0").mod_revision
     stream = wire.watch()
     stream.create(large, end_of(large), fragment=True, start_revision=start)

@@ -1,4 +1,14 @@
-"""Watch: history, future start, compacted start, progress, restart."""
+"""Watch: history, future start, compacted start, progress, restart.
+
+`wire` sends raw gRPC requests, without coord's client, to a shared server. `fresh(*flags)` starts an empty server for
+one test and returns such a connection to it. `compacting` is a connection to a shared server that tests may compact.
+`prefix` is a key that no other test uses, and no key begins with it yet. Where servers differ, `expected(case)` is this
+server's entry in the table in differences.py.
+
+`stream.create(key, end)` adds a watcher and returns the server's reply, and `stream.events(n)` waits for the next n
+events. `stream.progress()` asks for the current revision, which arrives in a response with the watch ID -1. A server
+answers only if the stream has watchers and all of them have caught up, except for etcd 3.4, which always does.
+"""
 
 import pytest
 
@@ -32,11 +42,14 @@ def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
     stream = wire.watch()
     stream.create(prefix, end_of(prefix), start_revision=first)
     shown = [(event.type, event.kv.key[-1:]) for event in stream.events(5)]
+
+    # Event type 0 is a put, and 1 is a deletion. Within the transaction, the events keep its order.
     assert shown == [(0, b"c"), (0, b"b"), (1, b"c"), (0, b"a"), (0, b"a")]
 
 
 @pytest.mark.slow
 def test_history_comes_in_batches_of_a_thousand_revisions(fresh):
+    """The key is written 1,501 times from revision 2 on, which is more than one response may replay."""
     wire = fresh()
     for number in range(1501):
         wire.put(b"k", b"%d" % number)
@@ -63,6 +76,7 @@ def test_current_revision_as_start_shows_the_last_change(wire, prefix):
 
 
 def test_future_start_skips_what_is_below(wire, prefix):
+    """The watcher starts four revisions ahead, so of the next five puts it gets only the last two."""
     revision = wire.revision()
     stream = wire.watch()
     reply = stream.create(prefix, start_revision=revision + 4)
@@ -72,6 +86,9 @@ def test_future_start_skips_what_is_below(wire, prefix):
 
 
 def test_compacted_start_is_created_and_then_cancelled(compacting, prefix):
+    """The server first confirms the watcher, and then cancels it in a second response that names the compacted
+    revision.
+    """
     old = compacting.put(prefix).header.revision
     at = compacting.put(prefix).header.revision
     compacting.compact(at)
@@ -102,6 +119,9 @@ def test_start_at_the_compacted_revision_is_allowed(compacting, prefix):
 
 
 def test_watcher_of_the_future_survives_a_compaction_below_it(compacting, prefix):
+    """The compaction passes the revision at which the watcher was created, but not its start revision. Its first event
+    must be the put at that start revision.
+    """
     revision = compacting.put(prefix).header.revision
     stream = compacting.watch()
     stream.create(prefix, start_revision=revision + 3)
@@ -114,6 +134,9 @@ def test_watcher_of_the_future_survives_a_compaction_below_it(compacting, prefix
 
 
 def test_negative_start(compacting, prefix, expected):
+    """A negative start counts as compacted. It is refused in the reply itself, except on etcd 3.4, which confirms the
+    watcher and then cancels it.
+    """
     compacting.compact(compacting.put(prefix).header.revision)
 
     stream = compacting.watch()
@@ -129,6 +152,7 @@ def test_negative_start(compacting, prefix, expected):
 
 
 def test_stream_continues_after_a_negative_start(wire, prefix, expected):
+    """This server was never compacted. The watcher is cancelled all the same, and the stream accepts another."""
     stream = wire.watch()
     reply = stream.create(prefix, start_revision=-5)
     if expected("watch: negative start_revision, never compacted") == "created":
@@ -139,6 +163,7 @@ def test_stream_continues_after_a_negative_start(wire, prefix, expected):
 
 
 def test_progress_of_a_synced_stream(wire, prefix):
+    """The put is outside the watched key, so only the progress response can report its revision."""
     stream = wire.watch()
     stream.create(prefix)
     revision = wire.put(prefix + b"other").header.revision
@@ -156,6 +181,7 @@ def test_progress_of_a_synced_stream(wire, prefix):
 
 
 def test_progress_without_watchers(wire, prefix, expected):
+    """A create request follows the progress request. If its reply comes first, the progress request was dropped."""
     stream = wire.watch()
     stream.progress()
     stream.request_create(prefix)
@@ -169,6 +195,7 @@ def test_progress_without_watchers(wire, prefix, expected):
 
 
 def test_progress_after_the_last_watcher_was_cancelled(wire, prefix, expected):
+    """A create request follows the progress request. If its reply comes first, the progress request was dropped."""
     stream = wire.watch()
     stream.create(prefix)
     stream.cancel(0)
@@ -181,6 +208,9 @@ def test_progress_after_the_last_watcher_was_cancelled(wire, prefix, expected):
 
 
 def test_progress_with_a_watcher_of_the_future(wire, prefix, expected):
+    """The watcher waits for a revision that does not exist yet. A create request follows the progress request, and if
+    its reply comes first, the progress request was dropped.
+    """
     stream = wire.watch()
     stream.create(prefix, start_revision=wire.revision() + 1000)
     stream.progress()
@@ -190,6 +220,10 @@ def test_progress_with_a_watcher_of_the_future(wire, prefix, expected):
 
 
 def test_progress_notification(fresh, server_kind):
+    """Of two watchers on an idle key, only watcher 4 asks for periodic notifications. They report the store's revision,
+    both before and after an event.
+    """
+
     def next_notification():
         response = stream.receive()
         return None if response.events else response
@@ -217,6 +251,7 @@ def test_progress_notification(fresh, server_kind):
 
 
 def test_watch_resumes_over_a_restart_of_the_server(fresh):
+    """The restart ends the old stream. A new one replays the changes from before and after it."""
     wire = fresh()
     first = wire.put(b"k", b"1").header.revision
     wire.put(b"k", b"2")
