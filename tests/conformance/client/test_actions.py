@@ -1,4 +1,7 @@
-"""Records of operators' actions name the user, are bounded, and never fail an action."""
+"""Records of operators' actions name the user, are bounded, and never fail an action.
+
+`client` is connected to a shared server, in a namespace of the test's own.
+"""
 
 import json
 from collections.abc import Iterator
@@ -29,6 +32,9 @@ def records(client: coord.Client) -> list[dict[str, object]]:
 
 
 def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client) -> None:
+    """Root performs several operator actions, and each must be recorded under its user name. The user "ana" has no
+    access to the records, and her action must succeed without one.
+    """
     root.config("/app/", author="ana").update_stored({"level": "1"})
     assert root.config("/app/").history()[-1].author == "root (ana)"
 
@@ -38,6 +44,8 @@ def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client
     root.queue("mail").pause()
 
     lease = root.lease.grant(60).id
+
+    # This key has the form of a holder of the lock "invoices", so the record of the revocation names that lock.
     fence = root.put(f"invoices/{lease:x}", lease=lease).revision
     root.lease.revoke(lease, record=True)
 
@@ -58,6 +66,7 @@ def test_records_name_the_user_and_a_denied_one_fails_nothing(root: coord.Client
 
 
 def test_the_oldest_records_are_deleted(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a limit of three records, the fourth and the sixth action each delete the two oldest."""
     monkeypatch.setattr("coord.recipes._base.history.actions.KEPT_ACTIONS", 3)
     monkeypatch.setattr("coord.recipes._base.history.actions._BATCH", 2)
     for name in "abcdef":

@@ -23,6 +23,9 @@ def backends_server(server_kind: str) -> Iterator[ServerProcess]:
 @pytest.mark.parametrize("backend", KINDS)
 @pytest.mark.no_process_keys("the scenarios count revisions")
 def test_contract(name: str, backend: str, backends_server: ServerProcess, prefix: bytes) -> None:
+    """Each scenario in tests/support/backend_contract.py asserts one promise that recipes rely on. The bench runs it on
+    a real client's backend, and no thread may be left afterwards.
+    """
     bench = make_bench(backend, backends_server.target, namespace=prefix)
     with no_threads_left():
         bench.run(SCENARIOS[name](bench))

@@ -1,4 +1,11 @@
-"""Users, passwords and tokens: against every server, with both clients."""
+"""Users, passwords and tokens: against every server, with both clients.
+
+A test with `api` runs once with the blocking client and once with asyncio; `api.run` returns the result of a call in
+both.
+
+`auth_server` has authentication enabled, and tokens that expire after three seconds without use. ROOT holds the
+credentials of its administrator, and the user "reader" (password "r") may only read below r/.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +73,9 @@ def tokens_fetched(action: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 def test_a_configuration_needs_no_access_to_reports(
     auth_server: ServerProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """An open configuration normally publishes a status report and its schema. This user may not write them, and must
+    still receive changes, with nothing logged at the level of a warning.
+    """
     caplog.set_level(logging.DEBUG, "coord.config")
     with (
         coord.connect(auth_server.endpoint, user="root", password="secret") as root,
@@ -76,6 +86,8 @@ def test_a_configuration_needs_no_access_to_reports(
         root.config("r/app/").update({"level": "debug"})
         until(lambda: config.current == {"level": "debug"}, "the change has arrived")
         assert config.error is None
+
+        # The client keeps no lease for reports that it cannot write.
         assert reader._backend.keeper.live(10) is None
         assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")
         root.delete("r/app/level")
@@ -105,6 +117,7 @@ def test_no_user(auth_server: ServerProcess, api: Api) -> None:
 
 
 def test_permissions(auth_server: ServerProcess, api: Api) -> None:
+    """The reader may read below r/, but not read elsewhere, write, or list the users."""
     with api.connect(auth_server.endpoint, user="reader", password="r") as client:
         assert api.run(client.get("r/x")) is None
         with pytest.raises(PermissionDenied):
@@ -125,6 +138,9 @@ def test_users_roles_and_permissions_are_listed(auth_server: ServerProcess, api:
 
 
 def test_changes_of_users_and_roles(auth_server: ServerProcess, api: Api) -> None:
+    """A user gets a role and loses its permission, then gets a new password and is deleted. The calls that follow show
+    that each change took effect.
+    """
     with api.connect(auth_server.endpoint, **ROOT) as client:
         auth = client.auth
         api.run(auth.add_user("new", "1"))
@@ -242,6 +258,9 @@ def wait_until_tokens_expire(server: ServerProcess) -> None:
 def test_refused_token_is_fetched_once_for_all(
     auth_server: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Twenty threads find the client's token invalid at about the same time. They must share the new one instead of
+    each logging in.
+    """
     with coord.Client(auth_server.endpoint, **ROOT) as client:
         client.put(prefix + b"k", "1")
 
@@ -261,6 +280,9 @@ def test_refused_token_is_fetched_once_for_all(
 def test_a_server_without_authentication_is_asked_for_a_token_once(
     server: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The client has a password, but the server has authentication disabled. After the first refused login it must not
+    try again before every write.
+    """
     with coord.Client(server.endpoint, **ROOT) as client:
 
         def write_three_times() -> None:
@@ -273,6 +295,9 @@ def test_a_server_without_authentication_is_asked_for_a_token_once(
 def test_authentication_is_enabled_and_disabled_while_a_client_runs(
     fresh_server: Callable[..., ServerProcess], api: Api
 ) -> None:
+    """The same client keeps writing, so it has to log in when authentication is enabled and carry on when it is
+    disabled.
+    """
     server = fresh_server("--bcrypt-cost=4")
     with api.connect(server.endpoint, **ROOT) as client:
         auth = client.auth

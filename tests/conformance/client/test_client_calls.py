@@ -1,4 +1,10 @@
-"""Results and errors of both clients' calls, against every server."""
+"""Results and errors of both clients' calls, against every server.
+
+A test with `api` runs once with the blocking client and once with asyncio; `api.run` returns the result of a call in
+both.
+
+`client` is a client of that API, in a namespace of the test's own.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +78,9 @@ def test_put_get_delete(api: Api, client: Any) -> None:
 
 
 def test_range(api: Api, client: Any) -> None:
+    """The keys a/0 to a/4 have the values 9 down to 5, so sorting by value reverses them. The key b is outside the
+    prefix.
+    """
     for number in range(5):
         api.run(client.put(f"a/{number}", str(9 - number)))
     api.run(client.put("b", "x"))
@@ -101,6 +110,7 @@ def test_range(api: Api, client: Any) -> None:
 def test_a_client_is_confined_to_its_namespace(api: Api, client: Any, endpoint: str, prefix: bytes) -> None:
     """Keys outside the namespace cannot be read or deleted, even with an unbounded range."""
     with api.connect(endpoint) as outside:
+        # The namespace ends with "/", and "0" is the next byte, so this is the first key after the namespace.
         api.run(outside.put(prefix[:-1] + b"0", "neighbour"))
         api.run(client.put("k", "mine"))
         assert api.run(outside.get(prefix + b"k")).text == "mine"
@@ -114,6 +124,7 @@ def test_a_client_is_confined_to_its_namespace(api: Api, client: Any, endpoint: 
 
 
 def test_scan(api: Api, client: Any) -> None:
+    """A scan returns all 25 keys of its prefix, whether the page size is below, equal to or above that number."""
     for number in range(25):
         api.run(client.put(f"s/{number:02}", "x"))
     api.run(client.put("t", "x"))
@@ -165,6 +176,7 @@ def test_txn(api: Api, client: Any) -> None:
 
 
 def test_txn_rejects_other_types_than_comparisons_and_operations(api: Api, client: Any) -> None:
+    # Comparing two plain strings gives a bool, and not a comparison for the server.
     with pytest.raises(UsageError):
         client.txn().when("k" == "x")
     with pytest.raises(UsageError):
@@ -217,6 +229,7 @@ def test_large_values(api: Api, client: Any) -> None:
         api.run(client.put(f"l/{number}", b"x" * 1_000_000))
     assert len(api.run(client.range("l/", prefix=True)).items) == 6
 
+    # The first size exceeds the server's limit on requests (1.5 MiB), and the second also gRPC's (2 MiB).
     for size in (1_800_000, 3_000_000):
         with pytest.raises(RequestTooLarge):
             api.run(client.put("large", b"x" * size))
@@ -225,6 +238,7 @@ def test_large_values(api: Api, client: Any) -> None:
 
 
 def test_future_revision(api: Api, client: Any) -> None:
+    """A revision that does not exist yet is refused, and the client does not retry the read."""
     with pytest.raises(RequestRefused) as caught:
         api.run(client.get("k", revision=2**40))
     assert caught.value.code == 11  # OUT_OF_RANGE
@@ -235,6 +249,7 @@ def test_future_revision(api: Api, client: Any) -> None:
 
 
 def test_refusals(api: Api, client: Any) -> None:
+    """The server's refusals raise `RequestRefused`. Invalid arguments raise `UsageError`."""
     with pytest.raises(RequestRefused, match="duplicate key"):
         api.run(client.txn().put("k").put("k").commit())
     with pytest.raises(RequestRefused, match="key not found"):
@@ -282,6 +297,7 @@ def test_compaction(fresh_server: Callable[..., ServerProcess], api: Api) -> Non
 
 @pytest.mark.parametrize("api", APIS, indirect=True)
 def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
+    """The hash at an old revision stays the same after a write, and the current hash changes."""
     with api.connect(fresh_server().endpoint) as client:
         revision = api.run(client.put("k", "1")).revision
         try:
@@ -327,6 +343,7 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
 
 
 def test_snapshot(api: Api, client: Any, tmp_path: Path) -> None:
+    """The call returns the size of the file that it wrote, and leaves no temporary file beside it."""
     path = tmp_path / "snapshot"
     size = api.run(client.maintenance.snapshot(path))
     assert path.stat().st_size == size > 10_000
@@ -340,6 +357,7 @@ def test_repr(api: Api, client: Any, server: ServerProcess, prefix: bytes) -> No
 
 
 def test_unclosed_clients_are_reported(endpoint: str) -> None:
+    """Dropping an open client warns. Clients that were closed, blocking or asyncio, must not."""
     with pytest.warns(ResourceWarning, match="was not closed"):
         Client(endpoint)
 

@@ -1,4 +1,12 @@
-"""Calls to servers that are unreachable, frozen, restarted or replaced: against every server, with both clients."""
+"""Calls to servers that are unreachable, frozen, restarted or replaced: against every server, with both clients.
+
+A test with `api` runs once with the blocking client and once with asyncio; `api.run` returns the result of a call in
+both.
+
+`own_server` is a server that these tests may kill and freeze. `frozen(server)` suspends it with SIGSTOP, so that its
+connections stay open but get no response. `dead_port` refuses connections, and `silent_port` accepts them but never
+responds. A server's `target` is its host and port.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +97,7 @@ def key(prefix: bytes) -> bytes:
 
 
 def test_read_rides_through_a_restart(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    """The read begins while the server is down or still starting, and must be retried until it is back."""
     with api.connect(own_server.endpoint, timeout=30) as client:
         api.run(client.put(key(prefix), "kept"))
 
@@ -118,6 +127,8 @@ def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, api:
         restarting.join()
 
         assert acknowledged <= api.run(client.get(key(prefix))).version <= acknowledged + unknown
+
+        # The puts are sequential, so at most one was in flight when the server stopped.
         assert unknown <= 1
 
 
@@ -131,10 +142,16 @@ def test_an_unreachable_server_is_retried_until_the_timeout(dead_port: str, api:
 
         assert caught.value.attempts > 1
         assert caught.value.endpoint == dead_port
+
+        # No connection was made, so the put is known not to have been applied.
         assert caught.value.outcome_known
 
 
 def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    """`wait(0)` should not block. The first call to a frozen server has to run into the client's timeout, but once the
+    outage is known, such calls fail without trying.
+    """
+
     def attempt() -> str:
         try:
             api.run(client.event(key(prefix)).wait(0))
@@ -152,6 +169,10 @@ def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess
 
 
 def test_a_deleted_key_is_noticed_after_a_reconnect(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    """The lock's key is deleted behind its holder's back. With a TTL of an hour, no renewal is due during the test, so
+    the holder learns of it from the check that follows an outage.
+    """
+
     def is_lost_after_an_outage() -> bool:
         with frozen(own_server), pytest.raises(CallTimeout):
             api.run(client.get(key(prefix), timeout=0.3))
@@ -182,6 +203,9 @@ def test_failover_from_a_dead_endpoint(own_server: ServerProcess, dead_port: str
 
 
 def test_failover_from_a_mute_endpoint(own_server: ServerProcess, silent_port: str, api: Api, prefix: bytes) -> None:
+    """The first endpoint accepts connections but never responds. Several clients are made, because each may begin with
+    either endpoint.
+    """
     for _ in range(4):
         with api.connect(f"{silent_port},{own_server.target}", timeout=6) as client:
             api.run(client.put(key(prefix), "x"))
@@ -206,6 +230,9 @@ def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, 
 
 
 def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, api: Api, prefix: bytes) -> None:
+    """The put is sent on a connection that has just worked, and gets no response. The server may still
+    apply it later.
+    """
     with api.connect(own_server.endpoint) as client:
         api.run(client.put(key(prefix), "x"))
 
@@ -220,6 +247,7 @@ def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, api: A
 def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, api: Api, server: ServerProcess) -> None:
     """The two servers are not a cluster, so a lost history shows that the second one was contacted."""
     with api.connect(f"{own_server.endpoint},{server.endpoint}") as client:
+        # Begin with the server that will be frozen.
         client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
         api.run(client.get("a"))
 
@@ -228,6 +256,7 @@ def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, api:
 
 
 def test_replaced_cluster_is_noticed_once(server_kind: str, api: Api) -> None:
+    """The first call to the emptied server raises `ClusterReset`, and later calls work with the new cluster."""
     with make_server(server_kind) as replaced, api.connect(replaced.start().endpoint, timeout=20) as client:
         for _ in range(3):
             api.run(client.put("a", "x"))
@@ -239,6 +268,8 @@ def test_replaced_cluster_is_noticed_once(server_kind: str, api: Api) -> None:
 
         with pytest.raises(ClusterReset) as caught:
             api.run(client.get("a"))
+
+        # The old cluster began at revision 1 and had three puts.
         assert caught.value.seen_revision == 4
         assert api.run(client.get("a")) is None
 
@@ -258,6 +289,7 @@ def test_leases_of_the_new_cluster_survive_a_replacement(server_kind: str, api: 
         with pytest.raises(ClusterReset):
             api.run(client.get("a"))
 
+        # This lease is granted by the new cluster, and opening a watch must not end it.
         session = api.run(client.session(30))
         watch = api.enter(client.watch("a"))
         with closing(watch._opened()):
@@ -267,6 +299,7 @@ def test_leases_of_the_new_cluster_survive_a_replacement(server_kind: str, api: 
 
 
 def test_close_ends_calls_in_flight(own_server: ServerProcess, prefix: bytes) -> None:
+    """A thread reads from a frozen server without a timeout, so only `close` can end its call."""
     with Client(own_server.endpoint, timeout=None) as client:
         client.put(key(prefix), "x")
         sent: list[bool] = []
@@ -290,6 +323,7 @@ def test_close_ends_calls_in_flight(own_server: ServerProcess, prefix: bytes) ->
 
 
 def test_close_ends_waiting_for_a_dead_server(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The read has failed once and would wait 1,000 seconds before its next attempt. `close` must wake it."""
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
     monkeypatch.setattr(retry, "DELAY_LIMIT", 1000.0)
     with Client(dead_port, timeout=None) as client:
@@ -322,6 +356,7 @@ async def closed_between_attempts(address: str) -> asyncio.Task[object]:
 
 
 async def test_close_ends_tasks_that_wait_for_a_dead_server(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The task has failed once and is waiting for its next attempt when the client is closed."""
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
 
     task = await closed_between_attempts(dead_port)
@@ -332,7 +367,10 @@ async def test_close_ends_tasks_that_wait_for_a_dead_server(dead_port: str, monk
 async def test_a_task_cancelled_right_after_the_close_is_cancelled(
     dead_port: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A caller that retries on every error would never finish, and the task that cancels it would hang."""
+    """The client is closed under a waiting task, which is cancelled before it runs again. It must get `CancelledError`
+    and not `ClosedError`: a caller that retries on every error would never finish, and the task that cancels it would
+    hang.
+    """
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
 
     task = await closed_between_attempts(dead_port)
@@ -342,6 +380,7 @@ async def test_a_task_cancelled_right_after_the_close_is_cancelled(
 
 
 def test_after_close(own_server: ServerProcess, api: Api) -> None:
+    """Closing twice is harmless, and any later call raises `ClosedError`."""
     with api.connect(own_server.endpoint) as client:
         api.run(client.get("a"))
         api.run(client.close())
@@ -354,7 +393,9 @@ def test_after_close(own_server: ServerProcess, api: Api) -> None:
 
 
 async def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
-    """Closing a grpc.aio channel cancels the tasks waiting on it; they must not appear cancelled."""
+    """Three tasks wait for a frozen server when the client is closed. Only the one that the test cancels may appear
+    cancelled; the others must get `ClosedError`.
+    """
     client = AsyncClient(own_server.endpoint, timeout=None)
     await client.get("a")
 
@@ -371,6 +412,7 @@ async def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
 
 
 def test_second_loop(own_server: ServerProcess) -> None:
+    """An asyncio client belongs to the event loop that first uses it, and refuses calls from another."""
     client = AsyncClient(own_server.endpoint)
 
     async def use() -> None:

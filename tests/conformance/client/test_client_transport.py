@@ -1,4 +1,11 @@
-"""TLS and Unix socket transports."""
+"""TLS and Unix socket transports.
+
+A test with `api` runs once with the blocking client and once with asyncio; `api.run` returns the result of a call in
+both.
+
+`secure_server` speaks TLS and requires a client certificate. `authority` is the test CA that signs all certificates,
+and `client_tls` is a valid client configuration.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +95,9 @@ def test_the_previous_certificate_is_kept_during_a_renewal(
 
 
 def test_name_in_the_certificate(secure_server: ServerProcess, client_tls: Tls, api: Api) -> None:
+    """The server's certificate lists other.test but not wrong.test. A wrong name must fail even without a timeout, and
+    not be retried forever.
+    """
     for name, accepted in (("other.test", True), ("wrong.test", False)):
         tls = replace(client_tls, server_name=name)
         with api.connect(secure_server.endpoint, tls=tls) as client:
@@ -99,6 +109,9 @@ def test_name_in_the_certificate(secure_server: ServerProcess, client_tls: Tls, 
 
 
 def test_unknown_authority(secure_server: ServerProcess, api: Api) -> None:
+    """The client is not given the test CA. Calls, sessions and watches must fail even without a timeout, and not be
+    retried forever.
+    """
     with api.connect(secure_server.endpoint) as client:
         with pytest.raises(CertificateError, match="not trusted"):
             api.run(client.put("a", "1", timeout=None))
@@ -109,6 +122,9 @@ def test_unknown_authority(secure_server: ServerProcess, api: Api) -> None:
 
 
 def test_no_certificate(secure_server: ServerProcess, authority: Authority, api: Api) -> None:
+    """The client trusts the server but has no certificate of its own. The error depends on how the server
+    rejects it.
+    """
     with (
         api.connect(secure_server.endpoint, tls=Tls(ca=authority.ca)) as client,
         pytest.raises((Unavailable, CallTimeout, AuthenticationFailed)),
@@ -123,6 +139,9 @@ def test_plain_text_to_a_secure_server(secure_server: ServerProcess, api: Api) -
 
 
 def test_tls_needs_a_secure_endpoint_and_its_files(authority: Authority, api: Api, tmp_path: Path) -> None:
+    """Three mistakes in the settings: TLS with an http:// endpoint, a certificate without its key, and a missing CA
+    file.
+    """
     with pytest.raises(UsageError, match="https"), api.connect("http://localhost:1", tls=Tls(ca=authority.ca)):
         pass
 
@@ -137,6 +156,7 @@ def test_tls_needs_a_secure_endpoint_and_its_files(authority: Authority, api: Ap
 
 
 def test_http_proxy_variables_are_ignored(server: ServerProcess, api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The variables name a proxy on a closed port, so the read succeeds only if the client connects directly."""
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
     for name in ("no_proxy", "no_grpc_proxy", "NO_PROXY"):
@@ -147,6 +167,7 @@ def test_http_proxy_variables_are_ignored(server: ServerProcess, api: Api, monke
 
 
 def test_unix_socket(api: Api) -> None:
+    """The client connects through a Unix socket, and connects again after the server has restarted."""
     with tempfile.TemporaryDirectory(prefix="coord-sock-") as home:
         url = f"unix://{home}/s"
         with make_server("bundled", client_url=url, probe=False) as server:

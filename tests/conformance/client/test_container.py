@@ -11,6 +11,7 @@ import coord
 
 
 def test_a_lock_is_held_on_etcd_in_a_container(coord_etcd_client: coord.Client) -> None:
+    """The fixture's client is also the default client, which `coord.lock` uses."""
     with coord.lock("stock") as held:
         assert held.fence > 0
         assert coord_etcd_client.lock("stock").acquire(blocking=False) is False
@@ -22,6 +23,7 @@ def test_a_service_is_found_on_etcd_in_a_container(coord_etcd_client: coord.Clie
 
 
 def test_without_an_engine_the_tests_are_skipped_with_a_reason(tmp_path: Path) -> None:
+    """A user's test, which would fail if it ran, is run with DOCKER_HOST pointing to a socket that does not exist."""
     (tmp_path / "test_app.py").write_text("def test_app(coord_etcd_client): assert False")
     environment = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/missing.sock"}
     command = [sys.executable, "-m", "pytest", "-rs"]

@@ -1,4 +1,7 @@
-"""The implicit default client: one per event loop."""
+"""The implicit default client: one per event loop.
+
+A keeper is the thread that renews a client's leases, so counting keepers counts the open clients that have a lease.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,9 @@ def test_the_client_of_a_finished_loop_is_closed_by_the_next_loop(
 def test_a_held_lock_keeps_the_client_of_a_finished_loop_open(
     server: ServerProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The next event loop normally closes the default client of a finished one. Here that client still holds a lock,
+    which closing it would release. Each `asyncio.run` below is a new loop.
+    """
     monkeypatch.setenv("COORD_ENDPOINTS", server.endpoint)
 
     async def take() -> tuple[coord.aio.Client, AsyncGuard]:

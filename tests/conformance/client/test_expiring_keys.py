@@ -1,4 +1,8 @@
-"""Keys with a TTL share leases, on every server."""
+"""Keys with a TTL share leases, on every server.
+
+`client` is connected to a shared server, in a namespace of the test's own. `stored(client)` lists the keys in the
+namespace, except those that name processes.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,9 @@ from tests.support.servers import ServerProcess
 def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
     server: ServerProcess, prefix: bytes, client: coord.Client
 ) -> None:
+    """A lease takes at most MAX_KEYS keys, so ten more need a second one. A third is needed if the rounded expiry time
+    changes during the puts.
+    """
     with coord.connect(server.endpoint, namespace=prefix) as gone:
         for number in range(MAX_KEYS + 10):
             gone.put(f"key/{number}", ttl="10m")
@@ -28,15 +35,21 @@ def test_keys_with_a_ttl_share_leases_and_outlive_their_client(
 
     for lease, keys in leases.items():
         assert keys <= MAX_KEYS
+
+        # Expiry times are rounded up by about an eighth of the TTL, so that keys can share a lease.
         assert 600 < client.lease.time_to_live(lease).granted <= 680
         client.lease.revoke(lease)
 
 
 def test_a_revoked_lease_is_replaced(client: coord.Client) -> None:
+    """The client remembers its shared leases. After they are revoked, the next writes must get new ones instead of
+    failing.
+    """
     client.put("key", ttl="1h")
     client.counter("logins", period="1d").add()
 
     for item in stored(client):
+        # The counter's receipt is on the client's own lease, which is not a shared one.
         if b"!receipts" not in item.key:
             client.lease.revoke(item.lease)
 

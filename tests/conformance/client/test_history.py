@@ -1,4 +1,12 @@
-"""The history of every recipe, replayed and followed, on every server."""
+"""The history of every recipe, replayed and followed, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+
+`actions` lists the action of each event. A tenure is one contender's time with a lock. A process key stores a client's
+host and PID under its lease, so that the history can name the process; `named_lease(client)` waits for that key.
+`add_contender` writes a contender's key by hand and returns it: the oldest key holds the lock, and the others wait.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +70,9 @@ def add_contender(client: coord.Client, prefix: str, **fields: int) -> str:
 def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
     client: coord.Client, other: coord.Client, server_kind: str
 ) -> None:
+    """The first holder releases the lock to a waiter, whose client is then closed, which ends its lease. The lock
+    "invoices/eu" is another lock, and must not appear in this history.
+    """
     named_lease(client)
     named_lease(other)
     began = time.time()
@@ -90,6 +101,9 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
 
 
 def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Client) -> None:
+    """A hand-written key makes `other` the holder. An operator then revokes its lease with `record=True`, as the
+    history must say.
+    """
     lease = named_lease(other)
     other.put(f"invoices/{lease:x}", "", lease=lease)
     client.lease.revoke(lease, record=True)
@@ -100,6 +114,10 @@ def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Cli
 
 
 def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Client) -> None:
+    """Read/write lock a has two readers and then a writer. Semaphore b has three permits, and contenders for 2, 2 and
+    1. Deleting the holders' keys admits the waiters. The history cannot know why those keys were deleted, so it says
+    "ended" and not "released".
+    """
     readers = [add_contender(client, "coord/rwlocks/a/r") for _ in range(2)]
     add_contender(client, "coord/rwlocks/a/w")
     permits = [add_contender(client, "coord/semaphores/b/places", limit=3, permits=wanted) for wanted in (2, 2, 1)]
@@ -113,6 +131,9 @@ def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Cli
 
 
 def test_a_waiter_that_leaves_with_the_holder_is_not_the_predecessor(client: coord.Client) -> None:
+    """The holder and the first waiter leave in one revision. The third contender follows the holder, since that waiter
+    never held the lock.
+    """
     holder, waiter, _ = (add_contender(client, "invoices") for _ in range(3))
     client.txn().delete(holder).delete(waiter).commit()
     events = client.history("invoices").events
@@ -131,6 +152,9 @@ def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
 
 
 def test_the_process_key_of_another_namespace_is_no_leader(client: coord.Client) -> None:
+    """A client with the namespace "app/" stores its process key under app/coord/processes/. That looks like a
+    contender's key, but must not be shown as a lock or an election.
+    """
     add_contender(client, "app/coord/processes", pid=1)
     add_contender(client, "app/invoices")
     assert [event.name for event in client.lock_graph().locks] == ["app/invoices"]
@@ -138,6 +162,9 @@ def test_the_process_key_of_another_namespace_is_no_leader(client: coord.Client)
 
 
 def test_a_leader_is_named_without_the_password_of_its_url(client: coord.Client) -> None:
+    """The leader's value is a URL whose password is long and contains "@". None of it may appear in the
+    leader's name.
+    """
     with client.election("primary").lead(f"postgres://app:{'p@ss' * 30}@db:5432/shop"):
         assert client.history("primary").events[0].who.startswith("postgres://app@db:5432/shop")
 
@@ -203,6 +230,9 @@ def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Cl
 
 
 def test_foreign_values_are_no_error(client: coord.Client) -> None:
+    """Keys that the history parses get values of the wrong shape, invalid UTF-8, a lone surrogate and infinite numbers.
+    Reading the history must not raise, and its messages must be encodable.
+    """
     lease = client.lease.grant(600).id
     keys = ("processes/1", "services/a/b", "services/a/!drain/", "config/a/1", "config-status/a/1", "every/a/runs/1")
     for value in ("[]", "\udcff", r'{"host":"\ud800","client":"a","pid":1e999,"since":1e999}'):
@@ -213,6 +243,9 @@ def test_foreign_values_are_no_error(client: coord.Client) -> None:
 
 
 def test_a_limited_history_begins_with_the_current_holder_and_waiters(client: coord.Client) -> None:
+    """The limit leaves only the deletion of the holder's key. The history begins with the state before it, one holder
+    and one waiter, so that it can still tell who acquires the lock.
+    """
     holder = add_contender(client, "invoices")
     _ = add_contender(client, "invoices")
     joined = client.put("other", "").header.revision
@@ -229,6 +262,7 @@ def test_a_limited_history_begins_with_the_current_holder_and_waiters(client: co
 
 
 def test_following_gives_an_event_the_same_time_as_a_replay(client: coord.Client) -> None:
+    """The events that arrive live must equal, in every field, those of a history that is read afterwards."""
     named_lease(client)
     parts = client.follow_history("invoices")
     next(parts)
@@ -238,6 +272,7 @@ def test_following_gives_an_event_the_same_time_as_a_replay(client: coord.Client
 
 
 def test_a_range_of_time_needs_the_times_of_the_server(client: coord.Client) -> None:
+    """Only the bundled server records when each revision was written. On etcd, selecting by time is refused."""
     add_contender(client, "invoices")
     history = client.history(back_to=0)
     if history.has_times:
@@ -248,6 +283,9 @@ def test_a_range_of_time_needs_the_times_of_the_server(client: coord.Client) -> 
 
 
 async def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
+    """A history is extended with live events and kept to three. The two locks produce four, "requested" and "acquired"
+    for each, so the oldest is dropped.
+    """
     async with coord.aio.connect(server.endpoint, namespace=prefix) as client, client.lock("first"):
         history = await client.history()
         await client.lock("second").acquire()
@@ -263,6 +301,9 @@ async def test_asyncio(server: ServerProcess, prefix: bytes) -> None:
 def test_the_process_key_is_minimal_and_can_be_turned_off(
     client: coord.Client, endpoint: str, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Two clients have leases, but the one created with COORD_PROCESS_KEY=0 writes no process key. The only one is that
+    of `client`, which was created earlier.
+    """
     monkeypatch.setenv("COORD_PROCESS_KEY", "0")
     with coord.connect(endpoint, namespace=prefix) as anonymous, anonymous.lock("a"):
         lease = named_lease(client)
@@ -273,6 +314,9 @@ def test_the_process_key_is_minimal_and_can_be_turned_off(
 
 
 def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    """First, a compaction removes the handover between two contenders: a new history begins after it, and a resumed one
+    shows a gap. Then a user who may read only orders/ gets an incomplete history of that lock, and no other.
+    """
     with make_server(server_kind, flags=(*QUICK, "--bcrypt-cost=4")) as server:
         with coord.connect(server.start().endpoint) as client:
             first = add_contender(client, "invoices")

@@ -1,4 +1,10 @@
-"""A client that revokes one of its own sessions knows immediately that its locks are lost."""
+"""A client that revokes one of its own sessions knows immediately that its locks are lost.
+
+`client` is connected to a shared server, in a namespace of the test's own.
+
+A session is a lease that the client renews. A client's locks with the same TTL share one, so a lock with another TTL is
+on another lease.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +54,10 @@ async def test_an_asyncio_guard_is_lost_when_revoke_returns(endpoint: str, prefi
 async def test_a_block_that_revokes_its_own_lease_is_cancelled_only_after_the_record(
     endpoint: str, prefix: bytes
 ) -> None:
+    """Losing the lock cancels the task inside `async with`. That must wait until `revoke` has written its record and
+    returned, which `returned` counts.
+    """
+
     async def revoke_inside_the_block() -> None:
         async with client.lock("stock", ttl=TTL) as held:
             await client.lease.revoke(held.lease, record=True)
@@ -63,6 +73,7 @@ async def test_a_block_that_revokes_its_own_lease_is_cancelled_only_after_the_re
 
 
 def test_revoke_does_not_wait_for_the_callbacks(client: coord.Client) -> None:
+    """The callback can finish only after `revoke` has returned, so a `revoke` that waited for it would time it out."""
     revoke_returned = threading.Event()
     callback_finished = threading.Event()
 
@@ -80,6 +91,9 @@ def test_revoke_does_not_wait_for_the_callbacks(client: coord.Client) -> None:
 
 
 def test_a_call_that_fails_leaves_the_session_held() -> None:
+    """The client is cut off from the server, so the revocation is not confirmed and the session must not be marked as
+    lost.
+    """
     with FaultyServer() as server, coord.connect(server.url) as client:
         session = client.session(TTL)
 
