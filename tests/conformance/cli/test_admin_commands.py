@@ -1,4 +1,8 @@
-"""The commands that replace etcdctl, and `coord unlock`."""
+"""The commands that replace etcdctl, and `coord unlock`.
+
+`cli(*words)` runs `coord` in this process, and returns its exit code, stdout and stderr. The code is 1 if the command
+failed, and 2 if it was used incorrectly.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +73,9 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
 
 
 def test_the_guide_on_a_full_quota(fresh_server, capsys):
+    """The server is filled until it refuses writes. The commands from the guide must then clear the alarm and make
+    room.
+    """
     url = fresh_server("--quota-backend-bytes=4000000").endpoint
     cli = partial(run_cli, capsys, "--endpoints", url, "--command-timeout", "30s")
     with coord.connect(url, timeout=30) as client:
@@ -80,6 +87,8 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
         for program, *words in shell_blocks("operations/server.md", "Keep the database small"):
             if program != "export" and words != ["status"]:  # status fails while there is an alarm
                 assert program == "coord"
+
+                # The guide's example revision is replaced by the real one.
                 assert cli(*[revision if word.isdecimal() else word for word in words]).code == 0
 
         assert json.loads(cli("alarm", "list", "-w", "json").out) == {"alarms": []}
@@ -101,6 +110,9 @@ def cli(capsys, endpoint: str, prefix: bytes):
 
 
 def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, prefix):
+    """Both locks are on the client's one lease, which `unlock` would revoke, so it names the second lock as well.
+    Without --yes, or with the wrong fencing token, it changes nothing.
+    """
     with coord.connect(endpoint, namespace=prefix) as client:
         held = client.lock("invoices").acquire()
         _ = client.lock("invoices-2").acquire()
@@ -118,6 +130,9 @@ def test_unlock_shows_the_consequences_and_needs_confirmation(cli, endpoint, pre
 
 
 def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, prefix, monkeypatch):
+    """While the command asks for confirmation, the lock is released and acquired again. The operator agreed to end the
+    old holder, so the new one must keep the lock.
+    """
     with coord.connect(endpoint, namespace=prefix) as client:
         lock = client.lock("invoices")
         lock.acquire()
@@ -136,6 +151,7 @@ def test_unlock_spares_a_holder_that_arrived_during_the_question(cli, endpoint, 
 
 
 def test_queue_put(cli, endpoint, prefix):
+    """With --json the payload is parsed, so "{" is refused and "12" becomes a number. Priority 0 is delivered first."""
     assert cli("queue", "put", "mail", "{", "--json").code == 2
     text_job = cli("queue", "put", "mail", "12").out.strip()
     urgent_json_job = cli("queue", "put", "mail", "12", "--json", "--priority", "0").out.strip()
@@ -148,6 +164,9 @@ def test_queue_put(cli, endpoint, prefix):
 
 
 def test_queue_discard(cli, endpoint, prefix):
+    """Two puts with one unique key make one job. It is discarded, and the unknown ID beside it makes the
+    command fail.
+    """
     first, second = (cli("queue", "put", "mail", "x", "--unique-key", "k").out.strip() for _ in range(2))
     assert first == second
     result = cli("queue", "discard", "mail", first, "unknown")
@@ -156,6 +175,9 @@ def test_queue_discard(cli, endpoint, prefix):
 
 
 def test_queue_cancel(cli, endpoint, prefix):
+    """The existing job is cancelled and recorded in the history, and the unknown ID beside it makes the
+    command fail.
+    """
     job_id = cli("queue", "put", "mail", "x").out.strip()
     result = cli("queue", "cancel", "mail", job_id, "unknown")
     assert result.code == 1
@@ -164,6 +186,9 @@ def test_queue_cancel(cli, endpoint, prefix):
 
 
 def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefix):
+    """Terminal escape sequences are stored in names, values and authors. Every listing must show them escaped, and only
+    the commands that print a bare value may pass them on.
+    """
     hostile = "x\x1b]0;title\x07\x9b2J\r\u202e"
 
     with coord.connect(endpoint, namespace=prefix) as client:

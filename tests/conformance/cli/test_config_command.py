@@ -1,4 +1,14 @@
-"""coord config, on every server."""
+"""coord config, on every server.
+
+`client` is connected to a shared server, in a namespace of the test's own.
+
+`run(*words)` runs `coord config` in that namespace, and returns its exit code, stdout and stderr. An open
+`client.config(...)` stands for a running process. It publishes a status report and the schema of its model, and
+`published(client)` counts both; processes with the same model share a schema.
+
+OldModel allows at most 16 workers, which its schema shows. It also rejects the token "hunter2" in a validator, which
+the schema cannot show. NewModel has neither limit, and adds the field `region`.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +41,9 @@ def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]
 
 
 def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> None:
+    """Three changes (a `set`, a direct write and another `set`) are read back through each subcommand, and
+    then undone.
+    """
     code, text, _ = run("set", "/app/", "level=debug", "db/host=a=b", "--author", "me")
     assert code == 0
     assert text.splitlines()[:2] == ["changed db/host", "changed level"]
@@ -71,6 +84,9 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
 
 
 def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> None:
+    """Values are stored as typed, without parsing. A stored value that is not UTF-8 is shown escaped, and blocks
+    further changes until it is removed.
+    """
     run("set", "/app/", 'limits={"a": 1}', "text=5", "empty=")
     assert [item.value for item in client.range("/app/", prefix=True).items] == [b"", b'{"a": 1}', b"5"]
 
@@ -133,6 +149,9 @@ def published(client: coord.Client) -> tuple[int, ...]:
 
 
 def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client, tmp_path: Path) -> None:
+    """Old and new versions run side by side. A value that the old one would reject is refused until it has stopped, or
+    --force is given. A field gets a warning only if no version has it.
+    """
     # Before any process runs, nothing validates the value.
     unchecked = run("set", "/app/", "workers=32").out.split()[-1]
     run("set", "/app/", "workers=8")
@@ -164,6 +183,7 @@ def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client,
 
 
 def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) -> None:
+    """ "wokers" is no field of the running process, so --wait must not claim that it was applied."""
     with client.config("/app/", NewModel):
         until(lambda: published(client) == (1, 1), "the process has reported")
         no_effect = "coord config: wokers has no effect on the running processes\n"
@@ -173,6 +193,7 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
         err = run("set", "/app/", "wokers=6", "workers=6", "--wait").err
         assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in err
 
+    # "app" is a different prefix from "/app/". Only the first write to it gets a warning.
     code, _, err = run("set", "app", "workers=5")
     assert code == 0
     assert "app/ is a new prefix" in err
@@ -182,6 +203,9 @@ def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) 
 
 
 def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, client: coord.Client) -> None:
+    """An unrelated write raises the store's revision before the process starts. Its status must still name the revision
+    of the last change to the configuration.
+    """
     change = client.config("/app/").update_stored({"workers": "5"})
     client.put("unrelated", "")
 
@@ -191,6 +215,9 @@ def test_status_shows_the_revision_of_the_change_for_a_later_process(run: Run, c
 
 
 def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) -> None:
+    """With --wait, `apply` reports whether the running process accepted the file. The rejected one leaves its values as
+    they were.
+    """
     file = tmp_path / "app.yaml"
     with client.config("/app/", OldModel, author="old") as config:
         until(lambda: published(client) == (1, 1), "the process has reported")
@@ -204,6 +231,9 @@ def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) ->
 
 
 def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Client) -> None:
+    """Three processes run, of which two report. Both apply the first change, and only the old version rejects the
+    second.
+    """
     with (
         client.config("/app/", OldModel, author="old"),
         client.config("/app/", NewModel, author="new") as new,
@@ -251,13 +281,18 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
 def test_wait_needs_evidence(
     run: Run, client: coord.Client, monkeypatch: pytest.MonkeyPatch, polls: list[dict[str, str]], problem: str
 ) -> None:
-    """Each poll finds the next set of reports. All processes have the same name."""
+    """`set --wait` succeeds only if every process that it waits for has confirmed the change.
+
+    Each entry of `polls` is the set of reports that one poll finds, as the state of each process. All processes have
+    the name "web". `problem` is the expected error, or empty for success.
+    """
     remaining = iter(polls)
     reports = _reports_of(b"/app/")
 
     def publish(*_: object) -> None:
         now = client.delete(reports, prefix=True).header.revision
         for key, state in next(remaining).items():
+            # A report from before a loss of data has a revision far ahead of the store's, which confirms nothing.
             revision = {"applied": now, "of a lost history": now + 10**9}.get(state, 0)
             status = ProcessStatus("web", revision, now if state == "rejected" else 0, "too high", (), "")
             client.put(reports + key.encode(), json.dumps(asdict(status)))

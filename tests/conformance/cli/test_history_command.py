@@ -1,4 +1,9 @@
-"""`coord history`, and the history of processes that are killed, on every server."""
+"""`coord history`, and the history of processes that are killed, on every server.
+
+`client` is connected to a shared server, in a namespace of the test's own.
+
+`run(environment, *words)` runs `coord` as a child process in that namespace, and asserts that it succeeds.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,9 @@ def run(environment: dict[str, str], *words: str) -> subprocesses.Subprocess:
 def test_holders_and_tokens_equal_what_killed_processes_logged(
     client: coord.Client, environment: dict[str, str]
 ) -> None:
+    """Three processes take one lock in turns and print each fencing token, until they are killed at random moments.
+    Every (PID, token) that they printed must be a finished tenure in the history.
+    """
     with ExitStack() as stack:
         workers = [stack.enter_context(subprocesses.python(WORKER, environment=environment)) for _ in range(3)]
         for worker in workers:
@@ -70,6 +78,7 @@ def test_holders_and_tokens_equal_what_killed_processes_logged(
 
 
 def test_the_command_prints_sentences_or_json(client: coord.Client, environment: dict[str, str]) -> None:
+    """The lock's name contains an escape character, which the sentences must show escaped."""
     with client.lock("invoices\x1b") as guard, client.election("scheduler").lead("first"):
         until(client.processes, "the process key")
         locks = run(environment, "locks").stdout.text.splitlines()
@@ -97,6 +106,7 @@ def test_the_start_of_the_history_is_printed_before_its_events(
 
 
 def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: dict[str, str]) -> None:
+    """The bundled server dates its revisions. etcd does not, so there the command shows when the event arrived."""
     with subprocesses.coord("history", "invoices", "--follow", environment=environment) as command:
         command.wait_for("No events.", 60)
         with client.lock("invoices"):
