@@ -1,4 +1,9 @@
-"""The barrier, on every server, blocking and asyncio."""
+"""The barrier, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
+except those that name processes.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,9 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> None:
+    """Three threads pass the same barrier three times. In each round the action runs once, before anyone continues, and
+    each thread gets a different index. Only the key with the round is left.
+    """
     acted: list[int] = []
     indexes: list[list[int]] = [[], [], []]
 
@@ -34,6 +42,9 @@ def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> N
 
 
 async def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
+    """After one complete round, two of four parties wait and one of them is cancelled. The other must get
+    `BarrierBroken` instead of waiting forever.
+    """
     async with coord.aio.connect(server.endpoint, namespace=prefix) as aio_client, asyncio.timeout(PATIENCE):
         barrier = aio_client.barrier("step", 4)
         assert sorted(await asyncio.gather(*(barrier.wait() for _ in range(4)))) == [0, 1, 2, 3]

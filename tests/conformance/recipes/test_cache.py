@@ -1,4 +1,8 @@
-"""The cache over real connections, on every server, blocking and asyncio."""
+"""The cache over real connections, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,9 @@ from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> None:
+    """Another client writes two cached keys in one transaction, 20 times, and then deletes one. The cache and its
+    `changes()` must reach the last values.
+    """
     with client.cache("app/", prefix=True, timeout=PATIENCE) as cache:
         changes = cache.changes()
 
@@ -36,6 +43,9 @@ def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> No
 
 
 def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProcess]) -> None:
+    """The server is killed, which breaks the cache's watch, and the writes after its restart are compacted. The cache
+    must still reach the last value.
+    """
     server = fresh_server()
     with (
         coord.connect(server.endpoint, timeout=PATIENCE) as client,
@@ -55,6 +65,9 @@ def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProce
 
 
 def test_a_closed_cache_ends_its_iterations(client: coord.Client) -> None:
+    """A thread reads the remaining changes, of which there are none. Closing the cache must end its iteration without
+    an error.
+    """
     client.put("app/a", "1")
     cache = client.cache("app/a", timeout=PATIENCE)
     with cache:

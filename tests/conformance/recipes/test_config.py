@@ -1,4 +1,7 @@
-"""Configurations over real connections, on every server, blocking and asyncio."""
+"""Configurations over real connections, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ class Model(pydantic.BaseModel):
 
 
 async def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
+    """Updates, validation, rollback, `changes()` and an asynchronous callback all work with the asyncio client."""
     reported: list[ConfigChange[Model]] = []
 
     async def on_change(change: ConfigChange[Model]) -> None:
@@ -59,6 +63,8 @@ async def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
 
         await config.rollback(update.revision)
         assert await config.diff(update.revision) == ()
+
+        # The first update, five increments and the rollback. The invalid update left no entry.
         assert len(await config.history()) == 7
 
         await asyncio.to_thread(until, lambda: reported and reported[-1].new == update.new, "the callback was told")
@@ -69,6 +75,9 @@ async def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
 def test_etcdctl_reads_and_writes_it(
     server: ServerProcess, prefix: bytes, client: coord.Client, etcdctl: Callable[..., list[str]]
 ) -> None:
+    """Each field is a plain key below the prefix, with text as it is and other values as JSON, so other tools can use
+    it.
+    """
     with client.config("/app/") as config:
         config.update({"level": "debug", "db/port": 5, "keys": {"a": 1}})
         for path, text in (("level", "debug"), ("db/port", "5"), ("keys", '{"a":1}')):
@@ -81,6 +90,9 @@ def test_etcdctl_reads_and_writes_it(
 
 
 def test_many_fields_and_a_bounded_history(client: coord.Client) -> None:
+    """Each update changes up to 250 fields, which is more than the 128 operations of one transaction, and only three
+    entries of history are kept.
+    """
     many = {f"f{number:03}": number for number in range(250)}
     config = client.config("/app/", keep=3)
     config.update(many)
@@ -89,6 +101,8 @@ def test_many_fields_and_a_bounded_history(client: coord.Client) -> None:
         config.update({name: value + turn for name, value in many.items()})
 
     assert len(config.history()) == 3
+
+    # The oldest entry that is left is that of turn 1, in which f249 was 249 + 1.
     oldest = config.history()[0].revision
     assert config.rollback(oldest).new["f249"] == 250
     assert len(client.range("coord/config/", prefix=True, keys_only=True).items) == 3
@@ -99,6 +113,7 @@ def test_many_fields_and_a_bounded_history(client: coord.Client) -> None:
 
 @pytest.mark.slow
 def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., ServerProcess], tmp_path: Path) -> None:
+    """An open configuration follows a server through restarts and a compaction, and keeps a copy in its cache file."""
     server = fresh_server()
     cache = tmp_path / "app.json"
     with coord.connect(server.endpoint, timeout=PATIENCE) as client, coord.connect(server.endpoint) as other:
@@ -137,6 +152,9 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
 
 
 def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..., ServerProcess]) -> None:
+    """The server loses all its data. The open configuration and the view must keep their last values, and not fall back
+    to defaults or to no instances. `config.kept` has those values, and storing them again ends the error.
+    """
     server = fresh_server()
     with (
         coord.connect(server.endpoint, timeout=PATIENCE) as client,
@@ -163,6 +181,10 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
 
 
 def test_another_process_publishes_the_schema_again(client: coord.Client, other: coord.Client) -> None:
+    """Two processes with the same model share one schema key, on the lease of the first. When the first closes its
+    configuration, the second must publish the schema on its own lease.
+    """
+
     def leases() -> list[int]:
         return [item.lease for item in other.range("coord/config-schemas/", prefix=True).items]
 
@@ -179,6 +201,10 @@ def test_another_process_publishes_the_schema_again(client: coord.Client, other:
 
 
 def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
+    """Wherever an update is cancelled, both fields and the history entry are written together or not at all, so all
+    three counts stay equal.
+    """
+
     async def main() -> None:
         async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
             config = client.config("/app/", Settings)
@@ -199,6 +225,7 @@ def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, othe
 
 
 def test_a_callback_may_close_it(client: coord.Client) -> None:
+    """`close` is called from inside `on_change`, and must not wait for that same callback to end."""
     closed = threading.Event()
 
     def on_change(_: ConfigChange[Any]) -> None:
@@ -215,6 +242,7 @@ def test_a_callback_may_close_it(client: coord.Client) -> None:
 
 
 async def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: bytes) -> None:
+    """`close` is awaited inside `on_change`. It must neither wait for that callback nor cancel it."""
     ended: list[bool] = []
 
     async with asyncio.timeout(PATIENCE), coord.aio.connect(server.endpoint, namespace=prefix) as client:
@@ -235,7 +263,9 @@ async def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefi
 
 
 def test_an_outside_edit_does_not_block_a_large_configuration(client: coord.Client, caplog) -> None:
-    # Two large fields, so that the history has no room to record an outside edit as well.
+    """A direct write normally gets its own history entry with the next update. That entry is another copy of all
+    values, and two copies of 820 kB exceed the request limit of 1.5 MiB, so the update goes ahead with a warning.
+    """
     config = client.config("/app/")
     first = config.update({"a": "x" * 410_000})
     config.update({"b": "x" * 410_000})
@@ -248,6 +278,7 @@ def test_an_outside_edit_does_not_block_a_large_configuration(client: coord.Clie
     assert [entry.changed for entry in config.history()] == [first.fields, ("b",), ("name",), ("level",)]
     assert config.history()[-1].texts["level"] == "1"
 
+    # Now even one copy is too large.
     client.put("/app/c", "x" * 820_000)
     with pytest.raises(coord.errors.RequestTooLarge, match=r"'/app/' \(5 fields, 1,602 KiB\)"):
         config.update({"name": "other"})

@@ -1,4 +1,8 @@
-"""The counter, on every server."""
+"""The counter, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,9 @@ from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Client) -> None:
+    """Four threads add 1 twenty times each, and every result from 1 to 80 must occur once. Bounds and `compare_and_set`
+    then work on that total.
+    """
     values: list[int] = []
 
     def work(worker: coord.Client) -> None:
@@ -36,6 +43,9 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
 def test_receipts_are_deleted_when_the_client_closes(
     server: ServerProcess, prefix: bytes, client: coord.Client
 ) -> None:
+    """An update also writes a receipt key, which tells whether it was applied if its response is lost. Only the counter
+    may remain.
+    """
     with coord.connect(server.endpoint, namespace=prefix) as closed_client:
         closed_client.counter("stock").add()
     assert [item.key for item in client.range("", prefix=True).items] == [b"coord/counters/stock"]

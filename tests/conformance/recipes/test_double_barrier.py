@@ -1,4 +1,9 @@
-"""The double barrier, on every server."""
+"""The double barrier, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
+except those that name processes.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +45,9 @@ def test_parties_enter_and_leave_together(client: coord.Client, other: coord.Cli
 
 
 def test_a_dead_party_does_not_block_leaving(client: coord.Client, other: coord.Client) -> None:
+    """Two parties enter, and only one asks to leave, so it waits for the other. Revoking the other's lease stands for
+    its death, and must let the first one go.
+    """
     dead = other.double_barrier("round", 2, ttl=3, timeout=PATIENCE)
     entering = in_thread(dead.enter)
     member = client.double_barrier("round", 2, timeout=PATIENCE)

@@ -1,4 +1,10 @@
-"""Elections on every server: there is one leader, observers see it, and etcdctl can participate."""
+"""Elections on every server: there is one leader, observers see it, and etcdctl can participate.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+
+`observer.reported` lists the leader's value after each change in the election "cron", with None for no leader.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +58,9 @@ def wait_for_candidates(election: Election, count: int) -> None:
 def test_leaders_follow_each_other_and_are_observed(
     client: coord.Client, other: coord.Client, observer: Observer
 ) -> None:
+    """The first leader changes its value and resigns while a rival waits. The observer must see no gap
+    between the two.
+    """
     election = client.election("cron")
     rival = other.election("cron")
 
@@ -75,6 +84,7 @@ def test_leaders_follow_each_other_and_are_observed(
 
 
 def test_closing_the_client_stops_a_leader_only_function(server: ServerProcess, prefix: bytes) -> None:
+    """The function leads until `lost` is set. Closing the client must set it, and wait for the function to return."""
     reported = threading.Event()
     began = threading.Event()
 
@@ -99,6 +109,9 @@ def test_we_wait_for_etcdctl_and_see_it(
     etcdctl: Callable[..., list[str]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """`etcdctl elect` leads first, and our candidate takes over when it exits. It has no namespace, so it is given the
+    full name.
+    """
     name = (prefix + b"cron").decode()
     election = client.election("cron")
     with subprocess.Popen(etcdctl("elect", name, "theirs"), stdout=subprocess.PIPE, text=True) as command:

@@ -1,4 +1,8 @@
-"""The event, on every server."""
+"""The event, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 import coord
 from tests.support.waiting import PATIENCE, in_thread

@@ -1,4 +1,12 @@
-"""Waiting for a job, leaving a result and cancelling, on every server."""
+"""Waiting for a job, leaving a result and cancelling, on every server.
+
+`client` is connected to a shared server, in a namespace of the test's own. A test with `api` runs once with the
+blocking client and once with asyncio; `api.run` returns the result of a call in both. `in_thread(work)` starts a thread
+and returns a function that waits for its result.
+
+`api_client` is a client of that API in the same namespace. `outcome` waits for a job with `Queue.wait`, and returns how
+it ended and why. ENDINGS has each way to end a job, with the outcome that a waiter must get.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +100,9 @@ def outcome(api: Api, client: Any, job_id: str, timeout: float) -> tuple[str, st
 
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_client: Any, ending: str) -> None:
+    """One waiter is already watching when the job ends, and another asks only afterwards. Both must get the same
+    outcome.
+    """
     end, expected = ENDINGS[ending]
     mail = client.queue("mail")
     job_id = mail.put("x", unique_key="only")
@@ -122,10 +133,13 @@ def test_a_result_outlives_its_job_and_its_client(client: coord.Client, api: Api
     result = client.get("result")
     assert result is not None
     assert result.value == b"42"
+
+    # The result has a lease of its own, for an hour that is rounded up.
     assert 3500 < client.lease.time_to_live(result.lease).remaining < 4200
 
 
 def test_a_role_needs_only_the_keys_of_the_queue(fresh_server: Callable[..., ServerProcess]) -> None:
+    """A user with access to only this queue's keys can put, consume, cancel and wait."""
     endpoint = fresh_server("--bcrypt-cost=4").endpoint
     with coord.connect(endpoint) as admin:
         for user in ("root", "ana"):
@@ -138,6 +152,9 @@ def test_a_role_needs_only_the_keys_of_the_queue(fresh_server: Callable[..., Ser
     with coord.connect(endpoint, user="ana", password="secret") as client:
         mail = client.queue("mail", ttl=600)
         hung, following = mail.put_many(["hung", "following"])
+
+        # The first job blocks the worker until it is cancelled, so the second finishes only if the cancellation
+        # arrives.
         worker = mail.consume(lambda job: job.id == hung and job.lost.wait(2 * PATIENCE)).start()
         until(mail.in_progress, "the job runs")
 

@@ -1,4 +1,9 @@
-"""The latch, on every server."""
+"""The latch, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
+except those that name processes.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +18,9 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> None:
+    """Three threads count a latch of 12 down three times each, and get the remaining counts 11 to 3, each once. It
+    opens only after three more.
+    """
     waiting = in_thread(lambda: other.latch("ready", 12).wait(timeout=PATIENCE))
     remaining: list[int] = []
 

@@ -1,4 +1,8 @@
-"""Mutual exclusion between threads, tasks, clients and etcdctl over real connections, on every server."""
+"""Mutual exclusion between threads, tasks, clients and etcdctl over real connections, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,9 @@ def test_threads_and_clients_count_without_losing_any(client: coord.Client, othe
 
 
 def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -> None:
+    """Another client revokes the holder's lease. The holder must notice without making a call, and the lock must be
+    free.
+    """
     held = client.lock("stock", ttl=3).acquire()
 
     other.lease.revoke(held.lease)
@@ -54,6 +61,9 @@ def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -
 def test_etcdctl_waits_for_us(
     client: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """`etcdctl lock` uses the same keys, so it runs its command only after our release. It has no namespace, so it is
+    given the full name.
+    """
     held = client.lock("stock").acquire()
     name = (prefix + b"stock").decode()
 
@@ -74,6 +84,9 @@ def test_etcdctl_waits_for_us(
 def test_we_wait_for_etcdctl(
     client: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """`etcdctl lock` holds the lock until it is terminated. We must see it as the holder, and acquire the lock only
+    afterwards.
+    """
     name = (prefix + b"stock").decode()
     lock = client.lock("stock")
 
@@ -101,7 +114,9 @@ def test_we_wait_for_etcdctl(
 def test_waiters_stay_behind_a_lock_that_is_handed_over(
     client: coord.Client, other: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]]
 ) -> None:
-    """A waiter of each kind arrives before and after each step. Each must see the adopter's last write."""
+    """The holder detaches the lock, and another client adopts it and writes "done". Two waiters join before, between
+    and after these steps. Any that entered before the adopter's release would read no value.
+    """
     lock = other.lock("stock", timeout=PATIENCE)
     joins = []
 
@@ -143,6 +158,7 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
 def test_a_lock_that_was_handed_over_blocks_its_first_waiter(
     client: coord.Client, other: coord.Client, adopted: bool
 ) -> None:
+    """A detached lock stays held, both before and after another client adopts its token."""
     token = client.lock("stock").acquire().detach(ttl=60)
     held = other.adopt(token).acquire() if adopted else None
 

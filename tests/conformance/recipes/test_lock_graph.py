@@ -1,4 +1,8 @@
-"""The wait graph over real connections, on every server."""
+"""The wait graph over real connections, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,9 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Client) -> None:
+    """Two threads each take one lock and then wait for the other's. The graph must show the cycle, with the threads'
+    names, until one of them times out.
+    """
     both_hold_one = threading.Barrier(2)
 
     def lock_both(worker: coord.Client, first: str, second: str) -> str:

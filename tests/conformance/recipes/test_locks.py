@@ -1,4 +1,8 @@
-"""Multi-name locks over real connections, on every server, blocking and asyncio."""
+"""Multi-name locks over real connections, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -29,5 +33,6 @@ def test_transfers_in_all_directions_lose_no_money(client: coord.Client, other: 
     for join in joins:
         join()
 
+    # Every transfer has an equal one in the opposite direction.
     assert [found.text for name in accounts if (found := client.get(f"money/{name}"))] == ["100"] * 3
     assert all(not client.lock(name).contenders() for name in accounts)

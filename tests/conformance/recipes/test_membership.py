@@ -1,4 +1,11 @@
-"""Parties and monitors over real connections, on every server, blocking and asyncio."""
+"""Parties and monitors over real connections, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
+except those that name processes.
+
+`take(events, n)` waits for a monitor's next n events, and returns the kind and the member's ID of each.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +32,7 @@ def take(events: Iterator[MonitorEvent], count: int) -> list[tuple[MonitorEventK
 
 
 def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client) -> None:
+    """A monitor must tell a member that leaves (LEFT) from one whose lease ends (VANISHED)."""
     party = client.party("workers")
     events = other.monitor("workers").changes()
     waiting = in_thread(lambda: other.party("workers").wait(2, timeout=PATIENCE))

@@ -1,4 +1,11 @@
-"""The queue, on every server."""
+"""The queue, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+
+`process_jobs` has a worker with 200 slots process 100 waiting jobs, asserts that each attempt ran, and returns the
+largest number of jobs that were claimed in one transaction.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +25,7 @@ def wait_for_waiter(client: coord.Client, kind: str) -> None:
 
 
 def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, other: coord.Client) -> None:
+    """A lower number is a higher priority, so 0 comes before the default and 255 after it."""
     producer = client.queue("mail")
     consumer = other.queue("mail")
     producer.put(0)
@@ -37,11 +45,16 @@ def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, othe
 
 
 def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coord.Client) -> None:
+    """A job is lost twice, first with its consumer's lease and then by its visibility timeout. Each time it is
+    delivered again, and both failures are recorded until it succeeds.
+    """
     mail = client.queue("mail", visibility_timeout=0.3, max_attempts=2)
     mail.put("x")
     job = other.queue("mail").take(timeout=PATIENCE)
 
     waiting = in_thread(lambda: mail.take(timeout=PATIENCE))
+
+    # An idle consumer has a key below line/.
     wait_for_waiter(client, "line")
 
     # The consumer loses its lease, so the waiting one gets the job.
@@ -90,15 +103,22 @@ def process_jobs(client: coord.Client) -> int:
 
 
 def test_a_worker_claims_its_jobs_together(client: coord.Client) -> None:
+    """A batch has at most 64 jobs (MAX_BATCH), which fits the default limit of 128 operations in a transaction."""
     assert process_jobs(client) == 64
 
 
 def test_batches_shrink_to_the_limit_of_the_server(fresh_server: Callable[..., ServerProcess]) -> None:
+    """This server allows only 16 operations in a transaction. The worker halves each batch that is refused, until 8
+    fit.
+    """
     with coord.connect(fresh_server("--max-txn-ops=16").endpoint) as client:
         assert process_jobs(client) == 8
 
 
 def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Client, server_kind: str) -> None:
+    """The worker's only slot is busy, and `watches` holds the client's open watches. Only on etcd does it keep watching
+    the queue. `stop` must close that watch at once, and the one for cancellations when the job has ended.
+    """
     mail = client.queue("mail")
     running = threading.Event()
     may_finish = threading.Event()

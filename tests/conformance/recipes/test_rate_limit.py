@@ -1,4 +1,8 @@
-"""The rate limit, on every server."""
+"""The rate limit, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> None:
+    """Three threads on two clients make six calls each, against one limit of 40 per second with a burst of 4."""
     began = time.monotonic()
 
     def work(caller: coord.Client) -> None:
@@ -26,6 +31,7 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
     # 18 calls, 4 of which are available immediately. This lower bound holds however fast the server is.
     assert time.monotonic() - began >= 14 / 40
 
+    # The two tokens of another limit are shared between the clients too.
     mails = other.rate_limit("mails", 2, per="1h")
     assert mails.try_acquire() is True
     assert client.rate_limit("mails", 2, per="1h").try_acquire() is True
@@ -34,4 +40,6 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
     with pytest.raises(coord.WaitTimeout) as caught:
         mails.acquire(timeout=1)
     assert 0 < caught.value.retry_after <= 1800  # one of two per hour
+
+    # Every key has a lease, so an unused limit leaves nothing behind.
     assert all(item.lease for item in client.scan(""))

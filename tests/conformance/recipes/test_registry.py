@@ -1,4 +1,10 @@
-"""Registry and discovery over real connections, on every server, blocking and asyncio."""
+"""Registry and discovery over real connections, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `stored(client)`
+lists the keys in the namespace, except those that name processes.
+
+A `Listener` collects the changes of a service in a thread, and `assert_received` waits until they equal the given ones.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +86,7 @@ def test_register_update_deregister(client: coord.Client, other: coord.Client) -
 def test_registrations_survive_the_loss_of_all_data(
     fresh_server: Callable[..., ServerProcess],
 ) -> None:
+    """The server comes back empty. The client must register its instance again by itself."""
     server = fresh_server()
     with (
         coord.connect(server.endpoint) as client,
@@ -102,6 +109,9 @@ def test_registrations_survive_the_loss_of_all_data(
 
 
 async def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, prefix: bytes) -> None:
+    """Leases are renewed in a thread, so an event loop that is blocked for longer than the TTL does not lose its
+    instance.
+    """
     reported: list[Any] = []
 
     async with (
@@ -151,4 +161,6 @@ def test_a_client_can_be_closed_while_a_view_is_open(
     """Regression: the view's coroutine was not stopped, so closing the client blocked until its timeout."""
     with coord.connect(server.endpoint, namespace=prefix) as client:
         client.discover("orders").__enter__()
+
+    # This logger would report a background task that did not stop.
     assert [record for record in caplog.records if record.name == "coord.background"] == []

@@ -1,4 +1,7 @@
-"""Health checks, Go's layout, and views that start without a server, on every server."""
+"""Health checks, Go's layout, and views that start without a server, on every server.
+
+`client` is connected to a shared server, in a namespace of the test's own.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +65,10 @@ def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., Se
 def test_the_command_shows_unhealthy_instances_and_their_processes(
     client: coord.Client, server: ServerProcess, prefix: bytes, capfd: pytest.CaptureFixture[str]
 ) -> None:
+    """Instance a is healthy, b fails its check, and c is a key that was written by hand. Both output formats list all
+    three.
+    """
+
     def services(*words: str) -> str:
         with pytest.raises(SystemExit) as end:
             main(["services", *words, "--endpoints", server.endpoint, "--namespace", prefix.decode()])

@@ -1,4 +1,9 @@
-"""The semaphore over real connections, on every server, blocking and asyncio."""
+"""The semaphore over real connections, on every server, blocking and asyncio.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
+except those that name processes.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +16,7 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client) -> None:
+    """Five threads enter a semaphore with two permits three times each, and count how many are inside."""
     inside: list[str] = []
     holder_counts: list[int] = []
     count_lock = threading.Lock()
@@ -42,6 +48,9 @@ def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client)
 
 
 def test_one_release_admits_several_waiters(client: coord.Client, other: coord.Client) -> None:
+    """One holder takes all permits, and three waiters want one each. Its release must admit all three, since none of
+    them releases before the others have entered.
+    """
     for limit in (3, 30):  # waiters watch single keys, or the whole queue
         held = client.semaphore("pool", limit, weight=limit).acquire()
         waiting = [in_thread(other.semaphore("pool", limit, timeout=PATIENCE).acquire) for _ in range(3)]

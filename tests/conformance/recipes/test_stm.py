@@ -1,4 +1,8 @@
-"""Transactions, on every server."""
+"""Transactions, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
+starts a thread and returns a function that waits for its result.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,10 @@ from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Client) -> None:
+    """Three threads each increment two keys in ten transactions. Conflicting ones are run again, so both
+    keys reach 30.
+    """
+
     def add(txn: Transaction) -> None:
         for key in ("a", "b"):
             item = txn.get(key)
@@ -29,6 +37,8 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
 
 
 def test_too_many_keys_are_rejected(client: coord.Client) -> None:
+    """A server allows 128 operations in a transaction by default. One more is refused, and writes nothing."""
+
     def put(count: int, txn: Transaction) -> None:
         for number in range(count):
             txn.put(f"k{number}")

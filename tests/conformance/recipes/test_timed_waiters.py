@@ -1,4 +1,11 @@
-"""The server decides whether a waiter that has timed out is first, even if the waiter has received no event."""
+"""The server decides whether a waiter that has timed out is first, even if the waiter has received no event.
+
+`client` is connected to a shared server, in a namespace of the test's own. `stored(client)` lists the keys in the
+namespace, except those that name processes.
+
+`time_out_after(monkeypatch, action)` replaces the waiter's watch: it calls `action` and then times out without an
+event. CONFLICTS has pairs of a holder and a waiter that exclude each other.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +46,9 @@ def time_out_after(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]
 def test_a_waiter_that_is_first_enters(
     client: coord.Client, monkeypatch: pytest.MonkeyPatch, holder: Recipe, waiter: Recipe
 ) -> None:
+    """The holder releases just before the timeout, and the waiter misses the event. It must enter all the same, and be
+    able to write under the lock.
+    """
     with ExitStack() as held:
         held.enter_context(holder(client))
         time_out_after(monkeypatch, held.close)
@@ -50,6 +60,7 @@ def test_a_waiter_that_is_first_enters(
 def test_a_waiter_that_is_not_first_leaves(
     client: coord.Client, monkeypatch: pytest.MonkeyPatch, holder: Recipe, waiter: Recipe
 ) -> None:
+    """The holder stays, so the waiter times out, and only the holder's key is left."""
     time_out_after(monkeypatch, lambda: None)
     with holder(client) as guard:
         with pytest.raises(LockTimeout), waiter(client):
@@ -58,6 +69,9 @@ def test_a_waiter_that_is_not_first_leaves(
 
 
 def test_a_waiter_whose_key_was_deleted_does_not_enter(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The holder releases, but the waiter's own key is deleted too. Having nobody ahead must not count as holding the
+    lock.
+    """
     held = ExitStack()
     held.enter_context(client.lock("a"))
 
@@ -73,6 +87,9 @@ def test_a_waiter_whose_key_was_deleted_does_not_enter(client: coord.Client, mon
 def test_recipes_with_further_requests_get_no_further_time(
     client: coord.Client, monkeypatch: pytest.MonkeyPatch, recipe: str
 ) -> None:
+    """These recipes may need more requests once they are first, and their time is up. Unlike a plain lock, they time
+    out although the holder has just released.
+    """
     options = {} if recipe == "locks" else {"on_conflict": "wait"}
     holder, waiter = (getattr(client, recipe)("a", timeout=60, **options) for _ in range(2))
 
