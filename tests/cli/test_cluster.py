@@ -1,4 +1,10 @@
-"""The files that `coord cluster` writes. `tests/e2e/server/test_secure_cluster.py` runs clusters from them."""
+"""The files that `coord cluster` writes. `tests/e2e/server/test_secure_cluster.py` runs clusters from them.
+
+Each test runs in an empty directory. `cluster init prod NAME=HOST[:PORT]...` creates the folder prod, with a subfolder
+for each member, `ca` for the CAs, and `root` for the administrator. `settings(name)` reads a member's server.yaml,
+`edit("abc", ...)` changes those of the members a, b and c, and `files()` returns the contents of all files. Exit code 2
+means that a command was refused. No server runs, and UNREACHABLE names members on closed local ports.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +56,8 @@ def test_init_accepts_names_and_addresses(capsys):
 
     assert code == 0
     assert out.count("coord server --config-file /etc/coord/server.yaml") == 3
+
+    # A member with a host name listens on all addresses. The peer port is the client port, 2379 by default, plus one.
     assert [settings(name)["listen-peer-urls"] for name in "abc"] == [
         "https://0.0.0.0:2380",
         "https://192.0.2.2:3380",
@@ -57,6 +65,8 @@ def test_init_accepts_names_and_addresses(capsys):
     ]
 
     assert {settings(name)["data-dir"] for name in "abc"} == {"/var/lib/coord/data"}
+
+    # Only the owner may read the files and folders.
     if sys.platform != "win32":
         assert {stat.S_IMODE(path.stat().st_mode) for path in Path().rglob("*")} == {0o600, 0o700}
 
@@ -74,6 +84,9 @@ def test_init_warns_of_two_members_and_refuses_one(capsys):
 
 
 def test_only_init_writes_the_file_that_hides_the_keys_from_git(capsys):
+    """A folder that holds nothing but the .gitignore can be initialized again. If the operator deletes that file, a
+    later command must not bring it back.
+    """
     ignore = Path("prod/.gitignore")
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
 
@@ -100,6 +113,9 @@ def edit(names: str, changes: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(("host", "directory", "wal"), [("d", "/conf", "/secret"), ("h:2409", "/conf/d", None)])
 def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal):
+    """The members a, b and c share the host h and have hand-made settings. A new member inherits those on which all
+    agree, with paths moved to its own directory. On h it gets a subdirectory, and not the others' `wal-dir`.
+    """
     run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399")
 
     shared = {
@@ -148,6 +164,9 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
 
 
 def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
+    """With one member left, all its settings look shared, and one even names its private key. The new member must still
+    get its own name, data directory and key.
+    """
     run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b")
     shutil.rmtree("prod/b")
     edit("a", {"auth-token": "jwt,priv-key=/etc/coord/tls.key", "data-dir": "/own"})
@@ -155,11 +174,16 @@ def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
     run_cli(capsys, "cluster", "add-member", "prod", "d=d")
     assert settings("d")["name"] == "d"
     assert settings("d")["data-dir"] == "/var/lib/coord/data"
+
+    # The keys of a, d and root all differ.
     assert len(set(files("tls.key").values())) == 3
 
 
 @pytest.mark.parametrize("require_auth", [None, True])
 def test_files_without_client_certificates_stay_valid(capsys, require_auth):
+    """The operator has turned off client certificates. `add-member` rewrites all files, and each must still load as a
+    server configuration without client certificates or `require-auth`.
+    """
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     section = "client-transport-security"
     edit("abc", {f"{section}.client-cert-auth": False, f"{section}.trusted-ca-file": None})
@@ -173,6 +197,9 @@ def test_files_without_client_certificates_stay_valid(capsys, require_auth):
 
 
 def test_the_list_of_members_replaces_discovery(capsys):
+    """The members used DNS discovery. After `add-member`, no file may have it enabled, because each now lists the
+    members.
+    """
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     edit("abc", {"initial-cluster": None, "discovery-srv": "example.com"})
     run_cli(capsys, "cluster", "add-member", "prod", "d=d")
@@ -182,6 +209,9 @@ def test_the_list_of_members_replaces_discovery(capsys):
 
 @pytest.mark.parametrize(("name", "copy"), [("a", "a.bak"), ("a", "old"), ("root", "root.bak")])
 def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
+    """A backup inside the folder would look like another member or user. Every command must name it and
+    change nothing.
+    """
     run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     path = shutil.copytree(Path("prod", name), Path("prod", copy), copy_function=shutil.copy)  # Wine lacks copy2
     before = files()
@@ -199,6 +229,9 @@ def test_a_copy_of_a_subfolder_is_refused(capsys, name, copy):
 
 
 def test_members_on_one_host_share_no_directory_or_port(capsys):
+    """a and b share a host from the start, so their paths include their names. c was alone on its host and keeps the
+    plain paths, so only d, which joins it later, gets named ones.
+    """
     run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=other", "--config-dir=/conf", "--data-dir=/srv")
     run_cli(capsys, "cluster", "add-member", "prod", "d=other:2389", "--config-dir=/conf", "--data-dir=/srv")
 
@@ -235,6 +268,7 @@ def test_members_on_one_host_share_no_directory_or_port(capsys):
     ],
 )
 def test_a_refused_init_leaves_nothing(capsys, third, message):
+    """Two valid members are followed by one invalid argument."""
     code, _, err = run_cli(capsys, "cluster", "init", "prod", "a=a", "b=b", third)
     assert code == 2, err
     assert message in err, err
@@ -287,6 +321,9 @@ CHANGES = [("add-member prod d=d", "abcd"), (f"add-member prod {UNREACHABLE[0]}"
 
 @pytest.mark.parametrize(("command", "names"), [("init prod a=a b=b c=c", "abc"), ("renew prod", "abc"), *CHANGES])
 def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monkeypatch, command, names):
+    """Ctrl-C is simulated at each write of a file in turn. No attempt may replace an existing private key, and the last
+    one must leave files that all list the members in `names`.
+    """
     if not command.startswith("init"):
         run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     write = certificates.write_private
@@ -309,12 +346,17 @@ def test_an_interrupted_command_can_be_repeated_and_keeps_all_keys(capsys, monke
         if code == 0:
             assert_all_files_list(names)
             return
+
+        # 130 is the exit code after Ctrl-C.
         assert code == 130, err
     pytest.fail("it never finished")
 
 
 @pytest.mark.parametrize(("command", "names"), CHANGES)
 def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys, command, names):
+    """b's file is in an older form, with `join` and without `require-auth`, and has a setting that the operator added.
+    `assert_all_files_list` checks that the old form is gone.
+    """
     run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     old = settings("b") | {"join": "https://127.0.0.1:2", "initial-cluster-state": "existing", "backup-dir": "/backups"}
     del old["require-auth"]
@@ -336,6 +378,9 @@ def test_the_last_member_cannot_be_removed(capsys):
 
 @pytest.mark.parametrize("ca", ["members", "users"])
 def test_renewal_refuses_a_ca_that_the_members_do_not_have(capsys, monkeypatch, ca):
+    """The certificate of a CA is replaced by one with another lifetime, while the members' folders still have the old
+    one.
+    """
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     monkeypatch.setattr(certificates, "_CA_LIFETIME", timedelta(days=9000))
     certificates.create_ca(Path("prod/ca", ca))  # with the same key
@@ -348,6 +393,8 @@ def test_renewal_refuses_a_ca_that_the_members_do_not_have(capsys, monkeypatch, 
 
 
 def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch):
+    """Listing b's folder fails. Skipping it would report success and leave b with a certificate that expires."""
+
     def deny(path: Path) -> Any:
         if path.name == "b":
             raise PermissionError(13, "Permission denied", str(path))
@@ -364,6 +411,9 @@ def test_renewal_does_not_skip_a_folder_that_it_cannot_read(capsys, monkeypatch)
 
 
 def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys):
+    """Members and users have separate CAs, so a user's certificate is not trusted on the peer port. A member's
+    certificate also names the loopback addresses, from which members on the same host may connect.
+    """
     run_cli(capsys, "cluster", "init", "prod", "a=h", "b=h:2389", "c=h:2399", "--config-dir=/conf")
     for section, ca in {"peer-transport-security": "members.crt", "client-transport-security": "users.crt"}.items():
         trusted = settings("a")[section]["trusted-ca-file"].replace("/conf", "prod")
@@ -375,6 +425,9 @@ def test_the_peer_port_trusts_only_members_and_accepts_them_from_loopback(capsys
 
 
 def test_renewal_signs_no_certificate_of_another_ca(capsys):
+    """The administrator's folder of another cluster is moved into this one. Renewing it would give its owner access
+    here.
+    """
     for name in ("prod", "other"):
         run_cli(capsys, "cluster", "init", name, *MEMBERS)
     Path("other/root").rename("prod/intruder")
@@ -388,6 +441,9 @@ def test_renewal_signs_no_certificate_of_another_ca(capsys):
 
 @pytest.mark.parametrize("endpoints", [["https://a.test", "http://b.test"], [], "https://a.test"])
 def test_a_folder_must_list_https_endpoints(capsys, endpoints):
+    """A client can connect with the URL of a user's folder. Its endpoints are refused if one is plain HTTP, if there
+    are none, or if they are not a list.
+    """
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     Path("prod/root/client.json").write_text(json.dumps({"endpoints": endpoints, "namespace": ""}))
     with pytest.raises(UsageError, match="list of https"):
@@ -395,6 +451,7 @@ def test_a_folder_must_list_https_endpoints(capsys, endpoints):
 
 
 def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monkeypatch):
+    """The certificates' lifetime is set to twice the CA's, so the new ones must be cut off at the CA's expiry."""
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     before = files()
 
@@ -413,6 +470,7 @@ def test_renewal_changes_only_certificates_and_none_outlives_its_ca(capsys, monk
 
 
 def test_add_user_does_not_count_a_learner_as_a_voter():
+    """`add-user` enables authentication only once all members vote. Here c is still a learner."""
     members = [SimpleNamespace(name=name, learner=name == "c") for name in "abc"]
     with pytest.raises(UsageError, match=r"not voters: c\."):
         cluster_admin.check_voters(Mock(members=lambda: members), ["a", "b", "c"])

@@ -39,6 +39,10 @@ def looks_like_json(value):
 @example(document={"routes": [{"z": 1, "a": None}], "a\x85": {}, "b": None, "c": {"/z": 1, "a": 2}}, suffix="yaml")
 @example(document={"a": "null", "b": {"c": "1.10", "d": "[1]"}, "e": None}, suffix="toml")
 def test_a_document_keeps_its_values(coord_client: coord.Client, tmp_path, document, suffix):
+    """The document is applied to /from/, exported, and applied to /to/, and both must then store the same texts. Its
+    strings include ones that a parser could take for a number, a boolean or null.
+    """
+
     def command(*words):
         """Run `coord config`, check that it succeeds, and return its output."""
         with redirect_stdout(io.TextIOWrapper(output := io.BytesIO(), "utf-8")) as stream:

@@ -57,11 +57,15 @@ def test_every_command_has_a_help_page_that_describes_its_arguments_once(capsys)
 def test_an_unknown_command_gets_a_suggestion_if_one_is_similar(capsys, name, message):
     code, _, err = run_cli(capsys, name)
 
+    # 2 is the exit code for incorrect usage.
     assert code == 2
     assert err.splitlines()[-1] == message
 
 
 def test_shell_completion_offers_choices_as_the_command_accepts_them(capsys, monkeypatch):
+    """The variables are what bash sets to complete the word after the role's name. The choices must be in
+    lower case.
+    """
     monkeypatch.setenv("_COORD_COMPLETE", "bash_complete")
     monkeypatch.setenv("COMP_WORDS", "coord role grant-permission shop ")
     monkeypatch.setenv("COMP_CWORD", "4")

@@ -1,4 +1,9 @@
-"""Output and exit codes of `coord` commands that need no server."""
+"""Output and exit codes of `coord` commands that need no server.
+
+`run_cli` runs the command in this process, and returns its exit code, stdout and stderr. The code is 1 if the command
+failed, and 2 if it was used incorrectly. Nothing listens on 127.0.0.1:1. The local server is the one that coord starts
+by itself when no endpoints are configured.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,9 @@ def test_version_option(capsys):
 
 
 def test_a_name_that_is_not_utf8_is_an_error(capsys):
+    """Python represents the byte 0xff in an argument as a lone surrogate. It must give an error message, not a
+    traceback.
+    """
     code, _, err = run_cli(capsys, "--endpoints", "http://127.0.0.1:1", "role", "add", "\udcff")
     assert code == 1
     assert "utf-8" in err
@@ -39,6 +47,7 @@ def test_versions_as_json(capsys):
     ],
 )
 def test_invalid_values_exit_with_2(capsys, words):
+    """The rows have an unknown scheme, an empty lock name, a TTL of 0 and a negative timeout."""
     code, out, err = run_cli(capsys, *words)
     assert code == 2
     assert out == ""
@@ -46,6 +55,7 @@ def test_invalid_values_exit_with_2(capsys, words):
 
 
 def test_help_describes_each_command_in_a_complete_sentence(capsys):
+    """click cuts a long summary off with "...", which must not happen. Every command must be listed."""
     code, out, _ = run_cli(capsys, "--help")
     assert code == 0
     assert "..." not in out.partition("Coordination:")[2]
@@ -54,6 +64,7 @@ def test_help_describes_each_command_in_a_complete_sentence(capsys):
 
 
 def test_unknown_server_flag_prints_two_lines(capsys):
+    """The first line has etcd's wording. The second points to the help, instead of printing all flags."""
     code, _, err = run_cli(capsys, "server", "--no-such-flag")
     assert code == 2
     assert err.splitlines() == [
@@ -68,11 +79,15 @@ def test_tables_have_no_trailing_spaces(capsys):
 
 
 def test_tables_align_wide_and_escaped_characters(capsys):
+    """Each of the three Japanese characters is two columns wide, and the newline is printed as a
+    two-character escape.
+    """
     output.table(("ID", "X"), (("日本語", "1"), ("a\n", "2")))
     assert capsys.readouterr().out.splitlines() == ["ID      X", "日本語  1", r"a\n     2"]
 
 
 def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
+    """With no endpoints and the local server turned off, `coord ui` must fail before it prints its URL to stdout."""
     monkeypatch.setenv("COORD_LOCAL", "false")
     for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
@@ -83,6 +98,7 @@ def test_no_link_to_the_console_without_a_server(capsys, monkeypatch):
 
 
 def test_shell_completion(capsys, monkeypatch):
+    """The variables are what bash sets to complete "pu". Each line of the answer is a type and a word."""
     for name, value in {"_COORD_COMPLETE": "bash_complete", "COMP_WORDS": "coord queue pu", "COMP_CWORD": "2"}.items():
         monkeypatch.setenv(name, value)
     assert sorted(run_cli(capsys).out.split()) == ["plain,purge", "plain,put"]
@@ -107,6 +123,9 @@ def local_directory(monkeypatch, tmp_path):
     ],
 )
 def test_commands_for_operators_do_not_choose_the_local_server(capsys, local_directory, line):
+    """With no endpoints configured, a backup or a status of the local server could be mistaken for that of the real
+    one. These commands must create no files, and explain both ways to choose a server.
+    """
     code, out, err = run_cli(capsys, *line.split())
     assert code != 0
     assert out == ""
@@ -118,6 +137,8 @@ def test_commands_for_operators_do_not_choose_the_local_server(capsys, local_dir
 @pytest.mark.usefixtures("local_directory")
 @pytest.mark.parametrize("home", [None, "file"])
 def test_without_a_usable_home_directory_the_error_names_the_endpoints(capsys, monkeypatch, home):
+    """The local server keeps its data below the home directory, which here is unknown or is a regular file."""
+
     def find_home():
         if home is None:
             raise RuntimeError("Could not determine home directory.")

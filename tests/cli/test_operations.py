@@ -1,4 +1,8 @@
-"""Operator commands, run in-process against a server."""
+"""Operator commands, run in-process against a server.
+
+`cli(*words)` runs `coord` and returns its exit code, stdout and stderr. It uses the same server and namespace as
+`client`. The code is 1 if the command failed, and 2 if it was used incorrectly.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +50,9 @@ def cli(capsys, endpoint: str, prefix: bytes):
 
 @pytest.mark.no_process_keys("the process key adds a name to the row at an unknown time")
 def test_locks_names_the_leader_and_tolerates_any_stored_value(cli, client):
+    """A hand-written holder has a terminal escape sequence as its host and an impossible start time. It must be listed,
+    escaped.
+    """
     lease = client.lease.grant(60).id
     client.put(f"stock/{lease:x}", json.dumps({"host": "\x1b[2J", "pid": 7, "client": "c", "since": 1e99}), lease=lease)
     with client.election("scheduler").lead("cron-1"):
@@ -70,16 +77,21 @@ def test_drain(cli, client):
         assert "update" in cli("drain", "list").out
         assert cli("list").out.split()[2:] == ["service", "orders"]
 
+        # The second removal fails, because the drain is already gone.
         assert [cli("drain", "remove", "orders", "a:1").code for _ in range(2)] == [0, 1]
 
 
 def test_drain_says_that_it_does_not_apply_to_other_layouts(cli, client):
+    """The instance is registered in the layout of etcd's Go client, to which drains do not apply."""
     with client.register("orders", "a:1", layout="go"):
         for output in ("simple", "json"):
             assert "cannot be drained" in cli("drain", "add", "orders", "a:1", "--reason", "update", "-w", output).err
 
 
 def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
+    """The doctor suggests a command to resume a paused queue. Run as printed, it must work although the name begins
+    with "--".
+    """
     client.queue("--key x").pause()
     (advice,) = (finding.advice for finding in client.doctor(timeout=PATIENCE) if finding.kind == "queue")
 
@@ -89,6 +101,9 @@ def test_the_advice_works_for_a_name_that_looks_like_an_option(cli, client):
 
 
 def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
+    """One job is followed from running to dead, retried and purged. Its payload has markup and a terminal escape
+    sequence, which must be printed as plain text.
+    """
     mail = client.queue("mail", max_attempts=1)
     mail.put("[/bold]\x1b[2J")
 
@@ -99,6 +114,8 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
         raise ValueError("boom")
 
     code, out, _ = cli("doctor")
+
+    # The doctor exits with 3 for a warning.
     assert code == 3
     assert "warning: queue mail: 1 dead job" in out
     assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail").out
@@ -134,6 +151,9 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
 
 
 def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch):
+    """Listing and retrying 500 dead jobs must take few requests, and not all under one timeout. `deadlines` has the
+    deadline of each request that the commands send.
+    """
     store_jobs(client, "mail", 500, "dead")
     send = BlockingBackend._send
     deadlines = []
@@ -151,6 +171,7 @@ def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch
     assert out.count("mailbox full") == 500
     assert err == ""
 
+    # On a terminal, the command shows its progress.
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     monkeypatch.setenv("TERM", "xterm")
     code, out, err = cli("queue", "retry", "mail", "--all")
@@ -161,10 +182,15 @@ def test_many_dead_jobs_are_listed_and_retried_in_pages(cli, client, monkeypatch
     assert len(deadlines) < 60
     assert max(map(deadlines.count, deadlines)) < 8, "one timeout covers only a few requests"
     assert client.queue("mail").depth().ready == 500
+
+    # The whole retry is recorded as one operator action.
     assert len(client.range("coord/actions/", prefix=True).items) == 1
 
 
 def test_only_the_first_dead_job_with_a_unique_key_is_retried(cli, client):
+    """Two dead jobs have the unique key "a". Retrying the first takes that key again, so the second stays dead and is
+    named.
+    """
     mail = client.queue("mail", max_attempts=1)
     ids = []
     for key in ("a", "a", "b", None):
@@ -180,6 +206,7 @@ def test_only_the_first_dead_job_with_a_unique_key_is_retried(cli, client):
 
 
 def test_jobs(cli, client):
+    """A yearly job is paused and then run on request. It must be listed as done, and as still paused."""
     client.every("0 3 1 1 *", name="report").start(lambda: None)
     until(lambda: client.periodic_job("report").status().schedule, "the job has a leader")
 
@@ -193,6 +220,7 @@ def test_jobs(cli, client):
 
 
 def test_the_status_of_a_cluster_fails_if_an_endpoint_belongs_to_another(capsys):
+    """Each embedded server is a cluster of its own."""
     with EmbeddedServer() as one, EmbeddedServer() as other:
         assert run_cli(capsys, "--endpoints", one.url, "status", "--cluster").code == 0
         code, _, err = run_cli(capsys, "--endpoints", f"{one.url},{other.url}", "status", "--cluster")
@@ -201,6 +229,7 @@ def test_the_status_of_a_cluster_fails_if_an_endpoint_belongs_to_another(capsys)
 
 
 def test_a_member_name_in_place_of_an_id_is_explained(cli):
+    """Member IDs are hexadecimal, so the name "c" is read as an ID that no member has."""
     code, _, err = cli("member", "remove", "c")
     assert code == 1
     assert "not by its name" in err
@@ -227,6 +256,9 @@ def test_doctor_without_a_server(capsys):
 
 @pytest.mark.parametrize("suffix", ["yaml", "json", "toml"])
 def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix):
+    """These texts would change if a file format read them as numbers, booleans, null or JSON, or normalized their
+    whitespace. Exporting and applying must reproduce each one exactly.
+    """
     values = [
         "8",
         "1.10",
@@ -256,6 +288,9 @@ def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix)
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(value=MAPS, other=JSON, suffix=st.sampled_from(["yaml", "json", "toml"]))
 def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, client, tmp_path, value, other, suffix):
+    """A program stores a random map, and an operator edits one entry. Both a rollback and applying an earlier export
+    must undo that. An empty update serves to read the current values.
+    """
     config = client.config("/app/")
     file = tmp_path / f"app.{suffix}"
     written = config.update({"value": value, "other": other})
@@ -269,6 +304,9 @@ def test_what_a_program_writes_can_be_edited_exported_and_rolled_back(cli, clien
 
 
 def test_the_entries_of_a_map_can_be_applied_read_and_removed(cli, client, tmp_path):
+    """One key of the map contains slashes, so the map is stored as one JSON value. Its entries can still be addressed
+    by path.
+    """
     file = tmp_path / "app.yaml"
     file.write_text("limits: {/api/orders: 5, ann: 1}")
 
@@ -297,12 +335,17 @@ def test_apply_deletes_only_with_prune(cli, client, tmp_path):
 
     apply("--prune")
 
+    # An empty file would prune everything, so it is refused.
     file.write_text("")
     assert apply("--prune").code == 2
     assert set(config.stored().texts) == {"db/port"}
 
 
 def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):
+    """The check passes while a file exists. The stand-in for the served command creates and deletes that file, and
+    waits for the instance's state to follow. `register` must pass on its exit code, 7.
+    """
+
     def wait_for_state(state: str) -> None:
         until(lambda: [instance.state for instance in client.instances("orders")] == [state], state)
 
@@ -321,6 +364,10 @@ def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):
 
 
 def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypatch):
+    """The server redirects a request with the right path and password, and answers any other with 401. The check passes
+    on the redirect itself. It would fail if it followed the redirect, or used the proxy, whose port is closed.
+    """
+
     class Handler(SimpleHTTPRequestHandler):
         def do_GET(self):
             expected = ("/%C3%A9?a=%2F", "Basic " + b64encode(b"ann:p@ss").decode())
@@ -342,6 +389,7 @@ def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypa
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
 
+        # The self-signed certificate is not trusted until SSL_CERT_FILE names it.
         with pytest.raises(ssl.SSLCertVerificationError):
             check("p%40ss")
 
@@ -358,6 +406,10 @@ def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypa
 
 
 def test_health_checks(tmp_path):
+    """A check returns if it passes and raises if it fails: on a 404, on a port that is closed, or on a command that
+    hangs.
+    """
+
     def check(http=None, tcp=None, command=None, timeout=PATIENCE):
         function = health_check(http, tcp, command, timeout)
         assert function is not None

@@ -30,10 +30,16 @@ from coord.errors import CallTimeout, LockTimeout, Unavailable
     ],
 )
 def test_options_are_moved(words: str, reordered: str) -> None:
+    """`reorder` moves global options to the front, and those of `lock` before its name, which is where click expects
+    them. The words of the command that `lock` runs stay where they are.
+    """
     assert reorder(words.split()) == reordered.split()
 
 
 def test_error_messages_contain_their_causes() -> None:
+    """The message is followed by those of its causes, except for a timeout, which adds nothing, and a cause that it
+    already quotes.
+    """
     lost = Unavailable("connection refused")
     late = CallTimeout("no lease was granted in time")
     late.__cause__ = lost
