@@ -1,4 +1,9 @@
-"""A selection of schedules of complete members, and the defects that the simulator must find."""
+"""A selection of schedules of complete members, and the defects that the simulator must find.
+
+A schedule is one run of a simulated cluster, whose requests and faults all follow from a seed. `run_one(seed)` checks
+the guarantees, and returns counts of what happened and a report that is empty unless one was broken. A machine is the
+simulated host of a member.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,9 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
 
 
 def test_a_removed_machine_that_starts_empty_is_not_admitted() -> None:
+    """Only some schedules restart a removed member with an empty disk and files that still list it. Seeds are tried
+    until one does, and the simulator's own checks must pass in it.
+    """
     for seed in range(SEEDS):
         counts, report = run_one(seed, fault="remove_member")
         assert not report, report
@@ -43,6 +51,9 @@ def test_a_removed_machine_that_starts_empty_is_not_admitted() -> None:
 
 
 def test_a_seed_is_the_same_schedule_in_every_process() -> None:
+    """A failing seed is useful only if it can be replayed, so eight seeds must give the same counts in another
+    interpreter.
+    """
     program = "from tests.simulation.members.runner import run_one; print([run_one(seed) for seed in range(8)])"
 
     other = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
@@ -53,6 +64,7 @@ def test_a_seed_is_the_same_schedule_in_every_process() -> None:
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("name", DEFECTS)
 def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
+    """A known bug is patched into the server. Some schedule must fail with its symptom, and pass without the bug."""
     fault = DEFECTS[name].fault
     for seed in range(300):
         _, report = run_one(seed, defect=name, fault=fault)

@@ -1,4 +1,9 @@
-"""Consensus under faults in simulated clusters, and the defects that the simulator must find."""
+"""Consensus under faults in simulated clusters, and the defects that the simulator must find.
+
+A schedule is one run of a simulated cluster, whose messages and faults all follow from a seed. `run()` raises if the
+run breaks a rule of Raft or the cluster fails to recover, so some tests need no assertion. A mutant is a known bug that
+is patched into the implementation.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,9 @@ def test_sampled_schedules_keep_every_promise() -> None:
 
 
 def test_members_that_missed_a_membership_change_catch_up() -> None:
+    """With `routed`, members filter their messages to and from non-members as the server does. One that missed a change
+    has an outdated member list, and that filter must not keep the cluster from recovering in any of 30 schedules.
+    """
     for position in range(30):
         raft_mutants.seed(0, routed=True)(position).run()
 
@@ -49,6 +57,9 @@ def test_a_seed_is_one_schedule() -> None:
 
 
 def test_a_failure_reports_its_seed_and_trace(capsys: pytest.CaptureFixture[str]) -> None:
+    """With a bug that lets a member vote twice, the command must fail and print the violation, how to repeat it, and
+    the last messages.
+    """
     (found,) = [mutant for mutant in MUTANTS if mutant.name == "two votes in a term"]
 
     with proof.bug(found):
@@ -62,4 +73,5 @@ def test_a_failure_reports_its_seed_and_trace(capsys: pytest.CaptureFixture[str]
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
 def test_the_bug_is_found(mutant: proof.Mutant) -> None:
+    """With the bug patched in, one of NEAR schedules must fail with the symptom that the mutant names."""
     proof.is_found(mutant, NEAR)

@@ -1,4 +1,8 @@
-"""A periodic job under every fault and with clocks that differ and jump."""
+"""A periodic job under every fault and with clocks that differ and jump.
+
+`scenario.run()` simulates the clients and raises if an invariant is broken. `entered` has the runs that started, and
+`skews` is the error of each client's clock in seconds.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,15 @@ from tests.simulation.recipes.simulator.world import Faults
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
+    """400 seeds run with random faults. The lower bound shows that they did not pass merely because the job
+    never ran.
+    """
     totals = proof.sampled(build, 400)
     assert totals.entered > 3_000, "too few runs started"
 
 
 def test_every_slot_is_run_when_nothing_goes_wrong() -> None:
+    """With no faults and exact clocks, the due times of successive runs are exactly one period apart."""
     none = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
     for seed in range(30):
         scenario = EveryScenario(RandomChoices(seed), Shape(skews=(0.0, 0.0)), faults=none)
@@ -28,6 +36,7 @@ def test_every_slot_is_run_when_nothing_goes_wrong() -> None:
 
 
 def test_requests() -> None:
+    """One process runs the job without faults, and the server's transactions and reads are counted."""
     scenario = EveryScenario(FirstChoices(), Shape(skews=(0.0,), keep=3))
     transactions: list[Txn] = []
     original = scenario.world.server.txn
@@ -57,6 +66,7 @@ def test_requests() -> None:
 
 
 def test_one_fault_at_every_position_of_the_first_runs() -> None:
+    """The scenario is repeated with each fault at each of the first 60 steps, aimed at the first of two clients."""
     proof.swept(
         lambda choices: EveryScenario(choices, Shape(skews=(0.0, -1.0), length=4.0, quiet=42.0)),
         lambda case: case.client == 0 and case.step <= 60,

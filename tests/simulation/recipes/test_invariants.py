@@ -1,4 +1,8 @@
-"""The invariants of each recipe hold in sampled schedules and with one fault at every position."""
+"""The invariants of each recipe hold in sampled schedules and with one fault at every position.
+
+A scenario runs a recipe on simulated clients and a simulated server, and raises if one of the recipe's invariants is
+broken. Its shape sets the number of clients and what they do. A schedule is the order of events and faults in one run.
+"""
 
 from __future__ import annotations
 
@@ -153,6 +157,9 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.parametrize("recipe", SAMPLED)
 def test_sampled_schedules(recipe: str) -> None:
+    """Each seed gives a different schedule. The lower bounds show that enough calls succeeded and timed out to prove
+    something.
+    """
     build, seeds, entered, timeouts = SAMPLED[recipe]
     totals = proof.sampled(build, seeds)
     assert totals.entered > entered, "too few calls succeeded"
@@ -161,4 +168,7 @@ def test_sampled_schedules(recipe: str) -> None:
 
 @pytest.mark.parametrize(("scenario", "shape"), [(scenario, shape) for scenario in SWEPT for shape in SWEPT[scenario]])
 def test_one_fault_at_every_position(scenario: type[Any], shape: str) -> None:
+    """The scenario is repeated with each kind of fault at each of its steps. `swept` fails on the first broken
+    invariant.
+    """
     proof.swept(lambda choices: scenario(choices, SWEPT[scenario][shape]))

@@ -45,6 +45,9 @@ class Crowd(LockScenario):
 
 
 def test_each_handover_among_a_thousand_waiters_wakes_one_and_takes_two_requests() -> None:
+    """1,000 waiters queue behind one holder on a simulated server. `entered` has the fencing token of each holder,
+    `woken` counts the watchers that each release woke, and `sent` the requests until the next holder entered.
+    """
     crowd = Crowd(1000)
     crowd.run()
 

@@ -6,6 +6,7 @@ from tests.simulation.recipes.scenarios.membership import build
 
 
 def test_the_schedules_include_vanished_and_missed_members() -> None:
+    """The monitor's checks of VANISHED and MISSED events prove nothing unless random schedules produce such events."""
     vanished = missed = 0
     for seed in range(300):
         scenario = build(seed)

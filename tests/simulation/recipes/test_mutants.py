@@ -1,4 +1,7 @@
-"""The simulator finds bugs injected into the recipes, and reports nothing without them."""
+"""The simulator finds bugs injected into the recipes, and reports nothing without them.
+
+A mutant is a known bug that is patched into a recipe, together with a scenario that can expose it.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,10 @@ pytestmark = pytest.mark.parametrize(
 
 
 def test_the_bug_is_found(mutant: proof.Mutant) -> None:
+    """With the bug patched in, one of the seeds must break an invariant with the symptom that the mutant names."""
     proof.is_found(mutant, seeds=6000)
 
 
 def test_without_the_bug_the_same_runs_are_clean(mutant: proof.Mutant) -> None:
+    """The mutant's scenario must pass on the real code, or its failure would say nothing about the bug."""
     proof.is_clean(mutant, seeds=30 if mutant in queue.MUTANTS else 10)

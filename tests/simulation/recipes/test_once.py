@@ -1,4 +1,7 @@
-"""Run-once jobs: a regression test, and the number of requests."""
+"""Run-once jobs: a regression test, and the number of requests.
+
+`run()` simulates the clients and raises if an invariant is broken. `build(seed)` makes a scenario with random faults.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:
 
 
 def test_requests() -> None:
+    """One simulated client runs the job without faults or competitors, and everything that it sends is counted."""
     scenario = OnceScenario(FirstChoices(), Shape(programs=(1,), hold=0.0))
     sent: list[object] = []
     original = scenario.world.net.send

@@ -1,4 +1,8 @@
-"""The number of requests of the read/write lock."""
+"""The number of requests of the read/write lock.
+
+`programs` has a string for each simulated client, with an "r" for each of its readers and a "w" for each writer. `hold`
+is how many seconds each keeps the lock, and `scenario.entered` has the fencing tokens of those that got it.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +34,18 @@ def test_uncontended_reading_is_two_round_trips() -> None:
 
 
 def test_readers_do_not_wait_for_each_other() -> None:
+    """Eight clients read at the same time. Each needs only the three requests of an uncontended reader: a lease, its
+    key and the release.
+    """
     scenario = RWLockScenario(FirstChoices(), Shape(programs=("r",) * 8, hold=2.0))
     assert requests_of(scenario) == 8 * 3, "expected three requests per reader, and no further read of the queue"
     assert len(scenario.entered) == 8
 
 
 def test_a_writer_behind_many_readers_needs_few_reads() -> None:
-    """The writer waits for the latest reader; readers that left earlier cost nothing."""
+    """The writer waits for the latest of 16 readers, so those that leave earlier cost nothing. Only schedules in which
+    it queued behind all of them count, and there it must read the queue fewer than five times on average.
+    """
     looks = []
     for seed in range(300):
         scenario = RWLockScenario(RandomChoices(seed), Shape(programs=("r" * 16, "w"), hold=1.0), faults=NO_FAULTS)

@@ -8,6 +8,9 @@ from tests.simulation.recipes.simulator.world import Violation
 
 
 def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
+    """This shows that the scenario's checks can fail. Movers transfer between accounts, so a lost update changes the
+    sum. Guards each drop a duty if the other is still covered, so write skew drops both.
+    """
     anomalies = set()
     for seed in range(200):
         # Even seeds try for write skew, and odd seeds for a lost update.
@@ -16,6 +19,7 @@ def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
         try:
             StmScenario(RandomChoices(seed), shape).run()
         except Violation as violation:
+            # Keep the message without its numbers.
             anomalies.add(str(violation).split(" to ")[0].split(" {")[0])
 
     assert "write skew: one duty must remain, but both were deleted" in anomalies

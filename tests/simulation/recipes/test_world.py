@@ -12,6 +12,7 @@ from tests.simulation.recipes.simulator.world import SimWorld, Violation
 
 
 def test_the_same_seed_gives_the_same_run() -> None:
+    """Two runs of a seed must make the same choices, admit the same lock holders and end at the same virtual time."""
     for seed in range(40):
         runs = [lock.build(seed) for _ in range(2)]
         for run in runs:
@@ -23,6 +24,9 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 def test_a_world_without_work_reports_a_deadlock() -> None:
+    """The only coroutine waits without a deadline for something that never happens. After its first step, no event is
+    left.
+    """
     world = SimWorld(FirstChoices())
     client = world.add_client()
 
@@ -40,6 +44,9 @@ def test_a_world_without_work_reports_a_deadlock() -> None:
 def test_the_command_prints_the_seed_of_a_failure(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Seed 3 is made to fail. A run of five seeds must print the command that repeats it, and a run of two
+    must pass.
+    """
     original = lock.build
 
     def broken(seed: int) -> LockScenario:
