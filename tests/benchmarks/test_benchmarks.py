@@ -1,4 +1,8 @@
-"""The benchmarks compute their figures correctly, and docs/performance.md shows the saved results."""
+"""The benchmarks compute their figures correctly, and docs/performance.md shows the saved results.
+
+A subject is one of the programs that are compared, and a figure is one measured quantity. A `Turn` is one process's use
+of a lock, with its times in seconds.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,16 @@ def test_the_page_shows_the_saved_results() -> None:
 
 @pytest.mark.parametrize(("higher_is_better", "expected"), [(True, 4), (False, 0.25)])
 def test_a_ratio_above_one_favors_the_subject(higher_is_better: bool, expected: float) -> None:
+    """The medians are 8 for a and 2 for b. So a is four times as good if higher is better, and a quarter as good
+    otherwise.
+    """
     series = results.Series(unit="", higher_is_better=higher_is_better, rounds={"a": [8, 1, 90], "b": [2]})
     assert results.advantage(series, "a", "b") == expected
     assert results.advantage(series, "a", "missing") is None
 
 
 def test_a_failing_subject_is_dropped_and_the_others_continue() -> None:
+    """One subject always raises. It is tried MAX_FAILURES times, while the other completes all five rounds."""
     run = Run()
     figure = Figure("speed", "m/s")
 
@@ -41,6 +49,7 @@ def test_a_failing_subject_is_dropped_and_the_others_continue() -> None:
 
 
 def test_a_client_that_stalls_is_reported_on_the_page(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The child process says that it is ready and then never answers. That counts as a stall and not as a failure."""
     monkeypatch.setattr(clients, "STALL_SECONDS", 0.01)
     monkeypatch.setattr(results, "PATH", tmp_path / "results.json")
     results.PATH.write_text("{}", encoding="utf-8")
@@ -59,12 +68,18 @@ def test_a_client_that_stalls_is_reported_on_the_page(monkeypatch: pytest.Monkey
 
 
 def test_a_client_is_compared_with_our_client_of_the_same_kind() -> None:
+    """Both other clients take 6 ms. The blocking etcd3gw is compared with coord's 1 ms, and aetcd with coord.aio's 2
+    ms.
+    """
     rounds = {"coord": [1.0], "etcd3gw": [6.0], "coord.aio": [2.0], "aetcd": [6.0]}
     _, *rows = page.client_rows({"get": results.Series(unit="ms", higher_is_better=False, rounds=rounds)})
     assert [ratio for _, _, ratio in rows] == ["1.00", "6.00", "1.00", "3.00"]
 
 
 def test_a_turn_that_overtakes_a_waiter_is_out_of_order() -> None:
+    """The turn requested at 2 overtakes the one requested at 1, so three of four are in order. The handovers take 1, 2
+    and 7 seconds, with a median of 2,000 ms, and the longest wait is from 3 to 20.
+    """
     turns = [
         Turn(requested=1, acquired=12, released=13),
         Turn(requested=0, acquired=0, released=4),
@@ -80,6 +95,9 @@ def test_overlapping_turns_are_an_error() -> None:
 
 
 def test_the_floor_server_serves_a_lock_and_needs_a_majority() -> None:
+    """The floor server has only coord's transport and fixed responses, to show the best possible speed. For a fair
+    comparison it must wait for other members, so calls fail while two of the three are suspended.
+    """
     with running_cluster(floor.__name__) as (member, *others), coord.connect(member.endpoint) as client:
         with client.lock("x"):
             assert client.get("k")

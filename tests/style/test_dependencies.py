@@ -1,4 +1,8 @@
-"""docs/reference/dependencies.md justifies every dependency and lists no unused ones."""
+"""docs/reference/dependencies.md justifies every dependency and lists no unused ones.
+
+`declared()` has the names in pyproject.toml, and `explained()` the rows of that page. `report` fails the test if its
+list is not empty.
+"""
 
 import re
 import tomllib
@@ -38,7 +42,9 @@ def test_no_reason_without_dependency():
 
 
 def test_floors_are_those_of_the_project():
-    """For a required dependency, the cell after the name is the lowest tested version."""
+    """The page gives the lowest version of each required dependency in the cell after its name. It must equal the `>=`
+    bound in pyproject.toml.
+    """
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     wanted = [
         requirement for requirement in wanted if "python_version" not in requirement
@@ -53,6 +59,7 @@ def test_floors_are_those_of_the_project():
 
 
 def test_every_dependency_is_pinned_for_development():
+    """Each line of constraints.txt pins an exact version, and every declared dependency has a line."""
     lines = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("#")]
     report([line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+( ; .+)?", line)])
 

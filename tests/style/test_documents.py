@@ -24,7 +24,9 @@ def text(name: str) -> str:
 
 
 def test_page_on_compatibility_is_complete() -> None:
-    """After a change run ``python -m tests.support.compatibility``."""
+    """The page is generated, so after a change run ``python -m tests.support.compatibility``. A difference appears on
+    it under the methods or URLs in its `about`.
+    """
     assert compatibility.PAGE.read_text(encoding="utf-8") == compatibility.document()
 
     for difference in DIFFERENCES:
@@ -35,15 +37,21 @@ def test_page_on_compatibility_is_complete() -> None:
 
 
 def test_all_flags_of_the_proxies_are_documented() -> None:
+    """Each flag of `grpc-proxy` has a table row with its name and its default."""
     documented = re.findall(r"^\| `--([\w-]+)` \| `?([^`|]*)", text("docs/operations/proxies.md"), re.M)
     assert {(name, default) for name, _, default, _ in PROXY_FLAGS["grpc-proxy"]} <= set(documented)
 
 
 def test_all_environment_variables_are_documented() -> None:
+    """The variables that the source reads, or names with one of our prefixes, are exactly those on the
+    reference page.
+    """
     accessed = r"""(?:os\.environ(?:\.\w+\(|\[)|getenv\(|envvar=)"(\w+)"|"((?:COORD|ETCDCTL|ETCD_LOCK)_[A-Z_]+)\""""
     files = [path for folder in ("coord", "recipes", "integrations") for path in (ROOT / folder).rglob("*.py")]
     used = {"".join(match) for path in files for match in re.findall(accessed, path.read_text(encoding="utf-8"))}
     documented = set(re.findall(r"`([A-Z][A-Z_]+|container)`", text("docs/reference/environment.md")))
+
+    # The page also has these words in capitals, which the search of the source does not find.
     assert used == documented - {"NAME", "ERROR", "ETCD_DATA_DIR", "ETCD_CONFIG_FILE"}
 
 
@@ -57,7 +65,9 @@ def test_all_commands_are_documented() -> None:
 
 @pytest.mark.parametrize("path", OUTSIDE_THE_SITE, ids=lambda path: str(path.relative_to(ROOT)))
 def test_links_work(path: Path) -> None:
-    """`nox -s docs` checks the links of the site."""
+    """Relative links and anchors in the top-level Markdown files must exist. `nox -s docs` checks the links of the
+    site.
+    """
     for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text(encoding="utf-8")):
         if "://" in target:
             continue
@@ -77,6 +87,9 @@ def test_all_pages_are_in_the_navigation() -> None:
 
 
 def test_indented_and_titled_programs_are_found() -> None:
+    """`programs_in` extracts the examples that other tests check. It must find a `python` block inside a tab, and skip
+    `py` blocks.
+    """
     page = '=== "Tab"\n\n    ```python title="a.py"\n    if a:\n        b\n    ```\n\n'
     page += "```py\nc\n```\n\n```python\nd\n```\n"
     assert programs_in(page) == ["if a:\n    b\n", "d\n"]

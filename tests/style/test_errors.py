@@ -1,4 +1,8 @@
-"""Errors are raised with attributes that their classes declare, so that type checkers know them."""
+"""Errors are raised with attributes that their classes declare, so that type checkers know them.
+
+`undeclared` finds keyword arguments of an error that its class does not declare, and `report` fails the test if there
+are any.
+"""
 
 import ast
 from collections.abc import Iterator
@@ -37,6 +41,7 @@ def test_attributes_are_declared() -> None:
 
 
 def test_the_rule_can_fail() -> None:
+    """The first two samples misspell an attribute, and the third is correct."""
     assert len(list(undeclared(sample("raise errors.LockTimeout('late', nmae='stock')")))) == 1
     assert len(list(undeclared(sample("raise self.loss_type('lost', lesae=1)")))) == 1
     assert not list(undeclared(sample("raise LockTimeout('late', name='stock')")))

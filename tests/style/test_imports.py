@@ -1,4 +1,8 @@
-"""Import-time behavior. import-linter checks the layers; see .importlinter."""
+"""Import-time behavior. import-linter checks the layers; see .importlinter.
+
+`loaded_by(statement)` runs the statement in a new interpreter and returns the names of the modules that it loaded.
+`report` fails the test if its list is not empty.
+"""
 
 import ast
 import subprocess
@@ -42,6 +46,9 @@ def loaded_by(statement: str) -> set[str]:
 
 @pytest.mark.parametrize("statement", ["from coord import *", "from coord.aio import *"])
 def test_import_is_light(statement):
+    """Importing the whole public API loads none of the HEAVY modules: the server, the command, or large
+    dependencies.
+    """
     loaded = loaded_by(statement)
     report([name for name in sorted(loaded) if name in HEAVY or name.startswith(("coord.server.", "coord.testing."))])
 
@@ -63,6 +70,9 @@ def test_the_pytest_plugin_loads_nothing_else():
 
 
 def test_a_lock_loads_no_other_recipe():
+    """Recipes are imported on first use, so a program with a lock loads only that package and the two that all recipes
+    share.
+    """
     loaded = loaded_by("import coord\nwith coord.connect('http://127.0.0.1:1') as client: coord.lock, client.lock('x')")
     families = {name.split(".")[3] for name in loaded if name.startswith("coord.recipes._blocking.")}
     assert families == {"_base", "_methods", "locks"}
@@ -74,6 +84,7 @@ def test_the_server_loads_no_client():
 
 
 def test_the_command_loads_only_what_it_runs():
+    """Subcommands are imported on demand, so that a simple one such as `coord get` starts quickly."""
     unused = {"grpc", "lmdb", "structlog", "pydantic", "rich", "coord.server", "coord.cli.config"}
     assert not loaded_by("import coord.cli.main, coord.cli.kv") & unused
 
@@ -129,6 +140,9 @@ def runs_alone(tree: ast.Module) -> bool:
     ids=["memory", "process"],
 )
 def test_a_single_server_loads_no_grpc(program, tmp_path):
+    """Both an in-memory server and a server that starts and stops when idle must run without importing
+    these libraries.
+    """
     start = f"import coord.cli.main, coord.server.__main__\ndirectory = {str(tmp_path)!r}\n"
     assert not loaded_by(start + program) & {"grpc", "httpx2", "dns"}
 

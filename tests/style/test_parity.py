@@ -89,6 +89,8 @@ def differences(blocking: type, asynchronous: type) -> list[str]:
 
 def test_blocking_and_asyncio_classes_have_the_same_names_and_signatures():
     pairs = class_pairs()
+
+    # One known pair shows that the search finds classes at all.
     assert (
         "coord.recipes._base.ownership.guard:BlockGuard",
         "coord.recipes._base.ownership.guard:AsyncBlockGuard",
@@ -97,6 +99,8 @@ def test_blocking_and_asyncio_classes_have_the_same_names_and_signatures():
 
 
 def test_the_rule_can_fail():
+    """B is the asyncio counterpart of A. C has another default, D another annotation, and E no context manager."""
+
     class A:
         def f(self, x, *, timeout=1): ...
         def __enter__(self): ...

@@ -1,4 +1,7 @@
-"""The public API is small, complete and documented."""
+"""The public API is small, complete and documented.
+
+`report` fails the test if its list of offending names is not empty.
+"""
 
 import inspect
 import re
@@ -27,6 +30,7 @@ def test_the_api_matches_its_listing():
 
 
 def test_both_interfaces_have_the_same_few_names():
+    """`coord` and `coord.aio` export the same names. The upper bound keeps the API from growing unnoticed."""
     assert exported(coord).keys() == exported(coord.aio).keys()
     assert len(exported(coord)) <= 90
 
@@ -38,6 +42,9 @@ def test_only_public_modules_are_at_the_top_of_the_package():
 
 @pytest.mark.parametrize("module", [coord, coord.aio])
 def test_recipes_are_real_functions(module):
+    """`coord.lock` calls the default client's method. Editors and `help` must see that method's signature, without
+    `self`.
+    """
     signature = inspect.signature(module.lock)
     assert inspect.isfunction(module.lock)
     assert next(iter(signature.parameters)) == "name"
@@ -46,6 +53,7 @@ def test_recipes_are_real_functions(module):
 
 
 def test_every_class_of_a_recipe_can_be_imported():
+    """Whatever class a recipe function returns is exported by a public module, so that users can annotate with it."""
     functions = [
         value for module in (coord, coord.aio) for value in exported(module).values() if inspect.isfunction(value)
     ]
@@ -72,6 +80,9 @@ def test_functions_classes_and_methods_have_docstrings(module):
 
 @pytest.mark.parametrize("module", MODULES)
 def test_durations_have_a_unit(module):
+    """A function that takes a `Duration` must mention seconds in its docstring, or refer to another that
+    describes it.
+    """
     docstrings = {
         name: inspect.getdoc(value) or ""
         for name, value in callables(module).items()

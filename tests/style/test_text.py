@@ -17,4 +17,6 @@ def offences(text: str) -> list[str]:
 
 def test_paths_and_hosts():
     report([f"{path}: {found}" for path in text_files() for found in offences((ROOT / path).read_text("utf-8"))])
+
+    # The rule finds the first two of these four. They are split so that this file does not break the rule itself.
     assert len(offences("/" + "home/me https://" + "nowhere.xyz https://etcd.io http://a.example.com")) == 2

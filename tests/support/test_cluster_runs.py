@@ -1,4 +1,9 @@
-"""Conformance runs on a failing cluster: which tests are selected, and which failures are tolerated."""
+"""Conformance runs on a failing cluster: which tests are selected, and which failures are tolerated.
+
+When a member is killed, a write may end with `OutcomeUnknown`. If the test made that write itself (`is_own_write`), the
+failure is excused and the test runs again. Recipes must find out what became of their writes, so theirs is a real
+failure.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +50,7 @@ def raised(work: Any) -> CoordError:
 
 
 def test_unknown_outcomes_of_own_writes_are_excused() -> None:
+    """A plain write, one under a lock, and one inside an exception group are all excused. A timeout never is."""
     for error, excused in ((OutcomeUnknown("?"), True), (CallTimeout("late"), False)):
         backend: Any = BrokenBackend(error)
         guard: Any = SimpleNamespace(_hold=SimpleNamespace(backend=backend), proof=(), check=lambda: None)
@@ -54,6 +60,9 @@ def test_unknown_outcomes_of_own_writes_are_excused() -> None:
 
 
 def test_unknown_outcomes_of_recipes_are_not_excused() -> None:
+    """This error passes through `Retrier.resolve`, which recipes use. One such error in a group makes the whole group a
+    failure.
+    """
     backend: Any = BrokenBackend(OutcomeUnknown("?"))
     error = raised(Retrier(backend, 0.0).resolve(Txn()))
     assert not is_own_write(error)
@@ -67,6 +76,9 @@ def passed_tests(*properties: tuple[str, object]) -> dict[str, list[Any]]:
 
 
 def test_runs_with_too_few_failures_are_rejected() -> None:
+    """If many tests ran with faults enabled and no member was ever killed, fault injection must be broken. A run
+    without a cluster is not expected to have kills.
+    """
     calm = passed_tests(("server", "cluster"), ("with_faults", 1))
     assert lacks_faults(counts(calm))
 
@@ -82,6 +94,9 @@ def test_runs_with_too_few_failures_are_rejected() -> None:
 
 
 def test_modules_are_selected_by_their_imports() -> None:
+    """Only modules that import the top-level package, as users do, run on the failing cluster. The other two use
+    internals.
+    """
     folder = ROOT / "tests/conformance"
     assert is_about_recipes(folder / "recipes/test_lock.py")
     assert not is_about_recipes(folder / "protocol/test_kv_put.py")

@@ -1,4 +1,9 @@
-"""The watch and lease checks of the load tests detect violations."""
+"""The watch and lease checks of the load tests detect violations.
+
+HISTORY is what really happened: a changed at revisions 1, 2 and 4, and b at 2 and 5. `stream(start, ...)` is what a
+watcher received from that start revision. A `Response` has the revision of its header and its changes; one without
+changes is a progress notification (a bookmark). `faults` yields a message for each broken promise.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,9 @@ def stream(start: int, *responses: Response) -> Received:
     ],
 )
 def test_valid_deliveries_are_accepted(seen: Received) -> None:
+    """A watcher may stop early, get several revisions in one response, and get bookmarks, as long as it skips no
+    change.
+    """
     assert list(faults(seen, HISTORY)) == []
 
 
@@ -57,6 +65,7 @@ def test_invalid_deliveries_are_reported(seen: Received, fault: str) -> None:
 
 
 def test_missing_parts_of_acknowledged_writes_are_reported() -> None:
+    """The first two writes are in the history. The others have a revision, a key or a value that is not."""
     assert list(lost([Written(2, {b"a": b"y", b"b": b"y"}), Written(4, {b"a": None})], HISTORY)) == []
     assert list(lost([Written(3, {b"a": b"y"})], HISTORY)) != []
     assert list(lost([Written(2, {b"a": b"y", b"b": b"y", b"c": b"y"})], HISTORY)) != []
@@ -72,7 +81,10 @@ def test_leases_that_expire_in_the_wrong_order_are_reported() -> None:
         Change(b"l", 4, None),
     ]
 
+    # The mapping pairs a key with one that must outlive it. It is fine if only the first has ended.
     assert list(out_of_turn({b"s": b"l"}, ends)) == []
     assert list(out_of_turn({b"s": b"l"}, ends[:3])) == []
+
+    # It is a violation if the order is reversed, or if the first key never ends.
     assert list(out_of_turn({b"l": b"s"}, ends)) != []
     assert list(out_of_turn({b"s": b"l"}, ends[:2])) != []

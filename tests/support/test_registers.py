@@ -1,4 +1,9 @@
-"""The linearizability checker accepts and rejects the right histories."""
+"""The linearizability checker accepts and rejects the right histories.
+
+`write(value, began, ended)` and `read(value, began, ended)` are calls on one key, which is None at first. A history is
+linearizable if each call can take effect at one instant between its two times, such that every read returns the latest
+write. A write that ends at FOREVER got no response: it may take effect at any later time, or never.
+"""
 
 from __future__ import annotations
 
@@ -47,4 +52,5 @@ def test_linearizable_histories_are_accepted(calls: list[Call]) -> None:
     ],
 )
 def test_other_histories_are_rejected(calls: list[Call]) -> None:
+    """In each row, a read returns a value that was already replaced, or one that had not been written yet."""
     assert not is_linearizable(calls)

@@ -1,4 +1,7 @@
-"""The public API under users' type checkers: valid code passes, and mistakes are reported on the right line."""
+"""The public API under users' type checkers: valid code passes, and mistakes are reported on the right line.
+
+`found` runs strict mypy once, and maps each file in accept/ and reject/ to the lines and codes of its errors.
+"""
 
 import os
 import re
@@ -55,6 +58,9 @@ def test_accepted(found, name):
 
 @pytest.mark.parametrize("name", sorted(path.name for path in HERE.glob("reject/*.py")))
 def test_rejected(found, name):
+    """Each wrong line of the file ends with a comment that lists the expected error codes. mypy must report exactly
+    those lines.
+    """
     path = HERE / "reject" / name
     wanted = {
         number: set(re.split(r",\s*", match[1]))
