@@ -1,4 +1,10 @@
-"""Published schemas refuse only what a process would reject, and reveal no values."""
+"""Published schemas refuse only what a process would reject, and reveal no values.
+
+Each running process publishes a JSON Schema of its model. "The check" is `check_texts`, which tests the texts that
+someone wants to store against such schemas; it takes pairs of a schema and the names of the processes that have
+published it. "The process" is the real model, built from the same texts. `verdicts` asks both about one text, and
+`build` asks only the model. In the arguments of `build`, "__" stands for the slash in a field's path.
+"""
 
 from __future__ import annotations
 
@@ -121,6 +127,7 @@ def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
 @settings(max_examples=300, deadline=None)
 @given(model=st.sampled_from(MODELS), text=TEXTS, data=st.data())
 def test_what_is_refused_would_be_rejected(model: Any, text: str, data: st.DataObject) -> None:
+    """For any model, field and text, the check may be more lenient than the process, but never stricter."""
     _, _, paths = process_of(model)
     path = data.draw(st.sampled_from(paths))
 
@@ -130,6 +137,9 @@ def test_what_is_refused_would_be_rejected(model: Any, text: str, data: st.DataO
 
 
 def test_input_that_a_model_converts_is_not_refused() -> None:
+    """The fields of `Converting` have validators and options that accept more than their declared types, such as "a,b"
+    for a list. Each sample text is tried in each field, and a check that trusted the types would refuse some.
+    """
     _, _, paths = process_of(Converting)
     cases = [(path, text) for path in paths for text in WORDS]
 
@@ -146,12 +156,19 @@ def test_input_that_a_model_converts_is_not_refused() -> None:
     ],
 )
 def test_without_custom_code_the_check_agrees_with_the_process(model: Any, paths: list[str]) -> None:
+    """These models have no validators of their own, so the schema says everything about them. For each sample text and
+    field, the check and the process must both accept it or both refuse it.
+    """
     words = [text for text in WORDS if text not in ("nan", "1e999")]  # a Decimal may allow them
     disagreements = [(path, text) for path in paths for text in words if len(set(verdicts(model, path, text))) > 1]
     assert disagreements == []
 
 
 def test_a_schema_has_descriptions_and_marks_secrets_but_has_no_values() -> None:
+    """Schemas are stored where others can read them, so the password "hunter2" must not leak from
+    any kind of default.
+    """
+
     class Secrets(pydantic.BaseModel):
         password: pydantic.SecretStr = pydantic.Field(pydantic.SecretStr("hunter2"), description="For the database")
         keys: dict[str, pydantic.SecretStr] = {}
@@ -159,9 +176,12 @@ def test_a_schema_has_descriptions_and_marks_secrets_but_has_no_values() -> None
         db: Db = Db("hunter2")
 
     schema = json_schema_of(Secrets, schema_of(Secrets))
+
+    # "writeOnly" marks a secret, and "x-text" a value that is stored as plain text instead of JSON.
     assert schema["properties"]["password"] == {"description": "For the database", "writeOnly": True, "x-text": True}
     assert schema["properties"]["keys"]["additionalProperties"]["writeOnly"]
 
+    # Without a model, the schema is derived from the defaults. Even the keys of a map are values here.
     untyped = json_schema_of(dict, schema_with_defaults(dict, {"url": "hunter2", "keys": {"hunter2": "ann"}}))
     assert "hunter2" not in json.dumps([schema, untyped])
 
@@ -181,10 +201,15 @@ def test_a_schema_has_descriptions_and_marks_secrets_but_has_no_values() -> None
     ids=range(8),
 )
 def test_unsupported_and_malformed_schemas_refuse_nothing(schema: Any) -> None:
+    """Anyone can store a schema, so the check must not hang, fetch a URL or crash on one. The text "aaa...!" would make
+    the pattern of the first case backtrack almost forever. The process "other" has published the number 5 as its
+    schema. An empty result means no error and no warning.
+    """
     assert check_texts({"a": "a" * 50 + "!"}, [({"properties": {"a": schema}}, ["web"]), (5, ["other"])]) == []
 
 
 def test_unknown_fields_are_warned_about() -> None:
+    """The model `Typed` has a field "text", and "txet" is a typo. The check returns its warnings."""
     published = [(json_schema_of(Typed, schema_of(Typed)), ["web"])]
     assert check_texts({"text": "", "txet": ""}, published) == ["no running process has a field txet"]
 
@@ -197,16 +222,24 @@ def test_unknown_fields_are_warned_about() -> None:
     "texts", [{"table": '{"hunter2":"x"}'}, {"id": "hunter2"}, {"db": "hunter2"}, {"db__port": "hunter2"}]
 )
 def test_a_rejection_names_the_field_and_quotes_no_value(texts: dict[str, str]) -> None:
+    """Each case stores the password "hunter2" where it is invalid.
+
+    The description must begin with that field's path.
+    """
     with pytest.raises(ConfigInvalid) as rejection:
         build(Everything, **texts)
 
     text = describe_rejection(rejection.value, schema_of(Everything))
     assert text.startswith(next(iter(texts)).replace("__", "/"))
     assert "hunter2" not in text
+
+    # pydantic's message for an invalid UUID quotes the first wrong character.
     assert "`h`" not in text
 
 
 def test_a_rejection_omits_the_message_of_a_custom_error() -> None:
+    """The validator puts the password into its error message, so only the error's type, "weak", may be reported."""
+
     def refuse(text: Any) -> str:
         raise PydanticCustomError("weak", text)
 

@@ -1,4 +1,12 @@
-"""Reading a configuration: visible state, errors, the last-good-state file and callbacks. No network."""
+"""Reading a configuration: visible state, errors, the last-good-state file and callbacks. No network.
+
+`config(client)` is an unopened configuration at "/app/" with the model `Settings(level=0, name="")`, in which levels of
+100 and above are invalid. `server.server.put` writes directly to the store, as another program would. The store starts
+at revision 1, and each write adds one.
+
+No background task runs, so an open configuration sees such a write only when the test calls `catch_up`, which returns
+the resulting changes.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +51,7 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
         assert [opened.origin("level"), opened.origin("name")] == ["etcd", "model"]
         assert len(client.requests) == 1
 
+        # Later changes arrive as events. "/apples" begins with "/app", but is not part of the configuration.
         server.server.put(b"/app/name", b"x")
         server.server.put(b"/apples", b"not ours")
         assert catch_up(opened) == [ConfigChange(Settings(5), Settings(5, "x"), ("name",), 3)]
@@ -52,7 +61,9 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
 
 
 def test_an_update_without_changes_returns_immediately(server: Server, client: Client) -> None:
-    """Regression: it waited for the store's revision, which other keys had increased."""
+    """An update waits until its revision is visible. One that changes nothing once waited for the store's latest
+    revision, which never arrives as an event if it belongs to an unrelated key such as "/others".
+    """
     with config(client) as opened:
         opened.update({"level": 5})
         catch_up(opened)
@@ -67,6 +78,7 @@ def test_an_update_without_changes_returns_immediately(server: Server, client: C
 def test_an_invalid_state_is_reported_and_not_shown(
     server: Server, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Another program stores an invalid level. The last valid settings stay in use until the level is repaired."""
     with config(client) as opened:
         opened.update({"level": 5})
         catch_up(opened)
@@ -96,6 +108,7 @@ def test_an_invalid_state_is_reported_and_not_shown(
 
 
 def test_opening_fails_if_the_first_state_is_invalid(server: Server, client: Client) -> None:
+    """There are no earlier settings to fall back on. The failed opening must also leave no watch behind."""
     server.server.put(b"/app/level", b"100")
     with pytest.raises(ConfigInvalid, match="level is too large"), config(client):
         pass
@@ -103,6 +116,9 @@ def test_opening_fails_if_the_first_state_is_invalid(server: Server, client: Cli
 
 
 def test_unknown_keys_are_logged_once(server: Server, client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """The model has no field "stranger". Its key is logged once although it changes, and an update leaves it in place.
+    "/app//x" is not a valid path of a field, and is not logged at all.
+    """
     server.server.put(b"/app/stranger", b"\xff")
     server.server.put(b"/app//x", b"1")
 
@@ -130,6 +146,8 @@ def test_reading_requires_an_open_configuration(client: Client) -> None:
 def test_a_lost_permission_is_an_error_and_the_last_state_stays(server: Server, client: Client) -> None:
     with config(client) as opened:
         following: Any = opened._following
+
+        # Record a refusal as the background task does when its watch fails. 7 is gRPC's PERMISSION_DENIED.
         following.failure = RequestRefused("no", code=7)
 
         assert opened.current == Settings()
@@ -140,6 +158,9 @@ def test_a_lost_permission_is_an_error_and_the_last_state_stays(server: Server, 
 
 
 def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Client, tmp_path: Path) -> None:
+    """The stored level is invalid when the process starts, so it uses the level 7 from its cache
+    file until the repair.
+    """
     file = tmp_path / "app.json"
     file.write_text(json.dumps({"format": 1, "of": "/app/", "revision": 7, "state": {"level": "7"}}))
     server.server.put(b"/app/level", b"100")  # invalid
@@ -173,10 +194,14 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
 def test_opening_fails_without_server_and_last_good_state(
     client: Client, tmp_path: Path, content: bytes | None
 ) -> None:
+    """The server is unreachable, and the cache file is of no use: it is missing, malformed, in an unknown format, of
+    another configuration, or has an invalid level.
+    """
     file = tmp_path / "app.json"
     if content is not None:
         file.write_bytes(content)
 
+    # The next 20 requests fail, which outlasts the timeout of the opening.
     client.failures = [Unavailable("no server")] * 20
     with pytest.raises(CallTimeout, match="timed out reading"), config(client, cache_file=file):
         pass
@@ -185,6 +210,8 @@ def test_opening_fails_without_server_and_last_good_state(
 def test_a_file_that_cannot_be_written_is_logged_once(client: Client, tmp_path: Path, caplog: Any) -> None:
     with config(client, cache_file=tmp_path / "app.json") as opened:
         tmp_path.rmdir()  # the file can no longer be created
+
+        # Try twice to write the cache file, as the background task would.
         following: Any = opened._following
         opened._save_state(following)
         opened._save_state(following)
@@ -193,6 +220,7 @@ def test_a_file_that_cannot_be_written_is_logged_once(client: Client, tmp_path: 
 
 
 def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, monkeypatch: Any) -> None:
+    """The cache file is written under a temporary name, and the renaming fails. The temporary file must be removed."""
     file = tmp_path / "app.json"
     file.write_text("old")
 
@@ -212,6 +240,9 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
 
 
 def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, caplog: Any) -> None:
+    """`on_change` is first called for an invalid level, and then for the levels 2 and 3, which it stores itself. Its
+    first two calls raise. That must not end the callbacks, and is logged only once because it is the same error.
+    """
     reported: list[ConfigChange[Any]] = []
 
     def on_change(change: ConfigChange[Any]) -> None:
@@ -236,6 +267,8 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
 
     assert [change.new.level for change in reported] == [0, 2, 3]
     assert [change.error is None for change in reported] == [False, True, True]
+
+    # No call has succeeded, so `old` is still the initial value in each of them.
     assert [change.old for change in reported] == [Settings()] * 3
     assert sum("on_change failed" in record.getMessage() for record in caplog.records) == 1
 
@@ -256,6 +289,7 @@ class Flaky:
 
 
 def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There is only one update. The callback raises in its first three calls, and handles the change in the fourth."""
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(3)
 
@@ -267,6 +301,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
 
 
 async def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There is only one update. The callback raises in its first three calls, and handles the change in the fourth."""
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(3)
 
@@ -278,6 +313,9 @@ async def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: p
 
 
 def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: pytest.LogCaptureFixture) -> None:
+    """`PendingChange` holds the change that `on_change` has yet to handle, and says when to call it. The pause starts
+    at 0.5 s and doubles up to 60 s, and the recurring error is logged once.
+    """
     pending: PendingChange[int] = PendingChange("it")
     pending.add([ConfigChange(1, 2, ("level",), 7)])
     now = 0.0
@@ -293,6 +331,7 @@ def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: py
     assert pauses[-1] == 60
     assert len(caplog.records) == 1
 
+    # A second change, from the value 2 to 3, is merged with the unhandled one from 1 to 2.
     pending.add([ConfigChange(2, 3, ("name",), 8)])
     assert pending.delay(now) == 0, "a newer change is due at once"
     assert pending.change == ConfigChange(1, 3, ("level", "name"), 8)

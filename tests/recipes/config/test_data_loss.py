@@ -1,4 +1,11 @@
-"""A store that comes back empty changes nothing in a running process."""
+"""A store that comes back empty changes nothing in a running process.
+
+The `client` fixture has stored `Settings(level=5, name="production")`, whose defaults are 0 and "". `lose_data` deletes
+that, and makes the client notice a reset of the cluster. An open configuration then *keeps* its values in memory
+(`kept`), and reports them with the error `ConfigLost` until they are stored again.
+
+No background task runs: `catch_up` delivers the pending events, and returns the changes that the application sees.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +58,7 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
         assert stored(client.sandbox) == {"/app/level": b"6"}
         assert lost_fields(opened) == ("name",)
 
+        # The level is stored again, so it is no longer kept, and removing it uncovers the default 0.
         following: Any = opened._following
         following.follower.close()  # read again, as after a compaction
         catch_up(opened)
@@ -69,6 +77,7 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
 
 
 def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(client: Client) -> None:
+    """After the loss, two entries of the map are updated. Storing what is kept must add "bob" without undoing that."""
     with config(client, dict) as opened:
         opened.update({"limits": {"ann": 1, "bob": 2}})
 
@@ -82,6 +91,7 @@ def test_storing_a_kept_map_again_preserves_the_entries_that_were_stored_since(c
 
 
 def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None:
+    """The entry "revoked" is kept after the loss. Assigning the whole map must drop it, instead of merging the two."""
     with config(client, dict) as opened:
         opened.update({"keys/revoked": 1})
 
@@ -92,6 +102,9 @@ def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None
 
 
 def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
+    """The stored level is invalid when it is lost. The process keeps the last valid settings, which it was using
+    anyway.
+    """
     with config(client) as opened:
         client.sandbox.server.put(b"/app/level", b"eight")
         assert catch_up(opened)[0].error is not None
@@ -102,6 +115,7 @@ def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
 
 
 def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
+    """There is no `catch_up` before the update. It must still add 1 to the kept level 5, and not to the default 0."""
     with config(client) as opened:
         lose_data(client)
         opened.update(lambda now: {"level": now.level + 1})
@@ -109,6 +123,10 @@ def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
 
 
 def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
+    """The store is first emptied, and then restored from a backup that has only a level.
+
+    The kept name is dropped too.
+    """
     with config(client) as opened:
         lose_data(client)
         catch_up(opened)

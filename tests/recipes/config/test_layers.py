@@ -1,4 +1,13 @@
-"""How changes modify the stored strings, and how the layers of a configuration are combined."""
+"""How changes modify the stored strings, and how the layers of a configuration are combined.
+
+A configuration is stored as one text for each field, by path, such as `{"db/port": "1"}`. `changed(texts, changes,
+model)` returns those texts after an update; the model is `dict` unless one is given. A *record* is a nested model or
+dict, and `DEFAULT` removes a stored field. The models `Everything` and `Model` both have a record `db` with a host and
+a port, and an integer `whole`.
+
+From lowest to highest, the layers are the defaults, a file, the environment and the store. `layers(model,
+*lower).build(texts)` combines the lower layers with the stored texts.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +35,9 @@ def changed(texts: Mapping[str, str], changes: Any, model: Any = dict, current: 
 
 
 def test_fields_are_changed_one_by_one() -> None:
+    """A nested dict, a path and an instance are three ways to change a record. Fields that are not named stay as they
+    are.
+    """
     texts = {"db/host": "a", "db/port": "1", "x": "2"}
     assert changed(texts, {"db": {"port": 3}}, Everything) == {"db/host": "a", "db/port": "3", "x": "2"}
     assert changed(texts, {"db/port": 3}, Everything) == {"db/host": "a", "db/port": "3", "x": "2"}
@@ -45,6 +57,7 @@ def test_a_value_replaces_a_record_and_the_other_way_round() -> None:
 
 
 def test_a_field_that_changes_is_taken_out_of_a_json_object() -> None:
+    """The whole record is stored as JSON at one key. A field that is removed or set must not stay in it as well."""
     texts = {"db": '{"host":"a","port":1}'}
     assert changed(texts, {"db/port": DEFAULT}, Everything) == {"db": '{"host":"a"}'}
     assert changed(texts, {"db/port": 2}) == {"db": '{"host":"a"}', "db/port": "2"}
@@ -52,6 +65,9 @@ def test_a_field_that_changes_is_taken_out_of_a_json_object() -> None:
 
 
 def test_a_changed_copy_changes_only_the_fields_that_differ() -> None:
+    """The update is a modified copy of the current value. Its unchanged fields may come from other layers, and are not
+    stored.
+    """
     current = Everything(whole=1)
     assert changed({}, dataclasses.replace(current, whole=2), Everything, current) == {"whole": "2"}
 
@@ -64,6 +80,9 @@ def test_a_changed_copy_changes_only_the_fields_that_differ() -> None:
     "changes", [{"nothing": 1}, {"db/nothing": 1}, {"": 1}, {"a//b": 1}, {5: 1}, 5, "x", {"db": 5}]
 )
 def test_unknown_fields_are_refused(changes: Any) -> None:
+    """The cases name a field that does not exist, have an invalid path, are no mapping, or give a
+    number for a record.
+    """
     with pytest.raises((UsageError, ConfigInvalid)):
         changed({}, changes, Everything)
 
@@ -72,6 +91,7 @@ def test_unknown_fields_are_refused(changes: Any) -> None:
 
 
 def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`whole`, `part` and `maybe` are each set in two or three layers, and the two fields of `db` in different ones."""
     file = tmp_path / "app.toml"
     file.write_text('whole = 2\npart = 2.0\nmaybe = "file"\n[db]\nhost = "file"\n')
     monkeypatch.setenv("APP_PART", "3")
@@ -106,10 +126,11 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_a_layer_hides_values_that_conflict_with_it() -> None:
-    """A value over a record, a record over a value, and None over a record."""
+    """The file and the store disagree about the shape of a field. The store wins, and only two records are merged."""
     below = Layer("file", {"a": 1, "b/x": 1, "c/x": 1, "d": {}})
     stack = layers(dict, below)
 
+    # "a" becomes a record and "b" a plain value, while "c" and "d" are records in both layers.
     assert stack.build({"a/x": "2", "b": "2", "c/y": "2", "d/x": "2"}).value == {
         "a": {"x": 2},
         "b": 2,
@@ -117,6 +138,7 @@ def test_a_layer_hides_values_that_conflict_with_it() -> None:
         "d": {"x": 2},
     }
 
+    # `other` is an optional record. Setting it to None also hides the fields that the file gives it.
     stored = apply_changes({"other/port": "1"}, {"other": None}, schema_of(Model))
     assert stored == {"other": "null"}
     assert layers(Model, Layer("file", {"other/host": "a"})).build(stored).value.other is None
@@ -138,6 +160,7 @@ def test_defaults_may_be_an_object_of_the_model() -> None:
     ],
 )
 def test_file_formats(tmp_path: Path, name: str, content: str) -> None:
+    """The suffix selects the format, in upper or lower case. Nested values are flattened to paths."""
     (tmp_path / name).write_text(content)
     assert read_file(tmp_path / name, schema_of(Everything)) == Layer("file", {"db/port": 1})
 
@@ -161,6 +184,9 @@ def test_an_empty_yaml_file_has_no_values(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_files_are_refused(tmp_path: Path, name: str, content: str | None, kind: type[Exception]) -> None:
+    """Wrong syntax or content is `ConfigInvalid`, and an unknown suffix or a missing file `UsageError`. Both name the
+    file.
+    """
     if content is not None:
         (tmp_path / name).write_text(content)
     with pytest.raises(kind, match=name):
@@ -169,6 +195,7 @@ def test_invalid_files_are_refused(tmp_path: Path, name: str, content: str | Non
 
 @pytest.mark.parametrize("defaults", [{"nothing": 1}, {"db": 5}, 5])
 def test_invalid_defaults_are_refused(defaults: Any) -> None:
+    """The cases are an unknown field, a number for the record `db`, and a number in place of the whole mapping."""
     with pytest.raises(UsageError):
         read_defaults(defaults, schema_of(Everything))
 

@@ -1,4 +1,9 @@
-"""Any value that `update` accepts is read back unchanged by other processes."""
+"""Any value that `update` accepts is read back unchanged by other processes.
+
+`config(Client(server, n), model)` is the configuration at "/app/" as client number n of an in-process server sees it.
+`read_back(model, changes)` updates it with one client, and returns what a second one reads. `model_of` makes a model
+with the single field `value`. With `dict` as the model, only the defaults give the fields a type.
+"""
 
 import dataclasses
 import os
@@ -87,6 +92,9 @@ def test_a_value_of_the_declared_type_is_read_back_equal(flavour: str, data: st.
 @given(value=st.one_of(st.binary(), st.floats(), st.dates(), TEXT, st.lists(st.dates() | st.integers() | BYTES)))
 @example(value=b"secret")
 def test_an_ambiguous_value_is_refused_or_read_back_equal(model: Any, value: Any) -> None:
+    """The field's type does not say whether a stored text is a string, bytes or a date. The update may therefore refuse
+    such a value, but must never deliver a different one. Strings are always accepted.
+    """
     try:
         current = read_back(model, {"value": value})
     except (UsageError, ConfigInvalid):
@@ -99,6 +107,10 @@ def test_an_ambiguous_value_is_refused_or_read_back_equal(model: Any, value: Any
 @settings(max_examples=40, deadline=None)
 @given(maps=st.lists(MAPS, min_size=1, max_size=3), entry=JSON)
 def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[dict[str, Any]], entry: Any) -> None:
+    """The reader's default for the map has an entry "revoked".
+
+    It must never show through a map that was stored whole.
+    """
     server = Sandbox()
 
     def read() -> Any:
@@ -112,6 +124,7 @@ def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[d
         writer.update({"value/a": entry})
         assert read() == {**value, "a": entry}
 
+    # The same holds for `update_stored`, which takes raw texts, and None to delete an entry.
     writer.update({"value": {"a": 1, "b": 2}})
     writer.update_stored({"value/b": None, "value/c": "3"})
     assert read() == {"a": 1, "c": 3}
@@ -121,6 +134,10 @@ def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[d
 
 
 def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
+    """Each field's default differs from that of its type, such as the host "localhost". It must survive a partial
+    update.
+    """
+
     class Model(pydantic.BaseModel):
         db: Db = Db("primary")
         replica: PydanticDb = pydantic.Field(default_factory=lambda: PydanticDb(host="replica"))
@@ -136,6 +153,7 @@ def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
 def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObject) -> None:
+    """There is no model, so writer and reader know the field's type only from its default. None is allowed too."""
     values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
     value = data.draw(values | st.none())
 
@@ -166,6 +184,9 @@ def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObje
 def test_text_is_parsed_as_the_type_of_the_default(
     monkeypatch: pytest.MonkeyPatch, source: str, default: Any, text: str, value: Any
 ) -> None:
+    """There is no model, so the default decides how a text is read: "1.10" stays a string if the default is one, and is
+    read as JSON if the default is None. The last column is the resulting value, or the error of opening.
+    """
     server = Sandbox()
     if source == "store":
         server.server.put(b"/app/value", text.encode())
@@ -179,11 +200,14 @@ def test_text_is_parsed_as_the_type_of_the_default(
             reader.open()
     else:
         with reader:
+            # Unlike `==`, `repr` distinguishes False from 0, and 2 from 2.0.
             assert repr(reader.current) == repr({"value": value})
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="pydantic accepts typing.TypedDict")
 def test_the_error_for_a_typed_dict_says_what_to_import() -> None:
+    """Before Python 3.12, pydantic supports only the `TypedDict` of `typing_extensions`."""
+
     class Model(typing.TypedDict):
         level: int
 
@@ -192,6 +216,7 @@ def test_the_error_for_a_typed_dict_says_what_to_import() -> None:
 
 
 def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:
+    """These bytes are not UTF-8, so they can only be stored because the model asks for base64."""
     model = pydantic.create_model("Model", __config__={"val_json_bytes": "base64"}, value=(bytes, ...))
     assert read_back(model, {"value": b"\xff\x00"}).value == b"\xff\x00"
 
@@ -205,6 +230,10 @@ def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:
     ],
 )
 def test_root_models(model: Any, changes: Any, root: Any) -> None:
+    """A root model around a dict or a dataclass is updated by its keys or fields.
+
+    Any other has the one field "root".
+    """
     assert read_back(model, changes) == model(root)
 
 
@@ -217,6 +246,7 @@ def test_root_models(model: Any, changes: Any, root: Any) -> None:
     ],
 )
 def test_an_invalid_value_is_not_stored(model: Any, value: Any) -> None:
+    """The cases are a number below its minimum, an int for a strict bool, and an int for a str."""
     server = Sandbox()
     with pytest.raises(ConfigInvalid, match=r"^value: "):
         config(Client(server, 1), model).update({"value": value})
@@ -227,6 +257,10 @@ def test_an_invalid_value_is_not_stored(model: Any, value: Any) -> None:
 def test_settings_refuse_an_invalid_value_that_the_writer_overrides(
     coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch, field: str
 ) -> None:
+    """With pydantic-settings, the environment takes precedence over the store. A writer that overrides a field must
+    still validate the value that it stores, because other processes have no such override.
+    """
+
     class Settings(BaseSettings, env_prefix="APP_", env_nested_delimiter="__"):
         password: pydantic.SecretStr
         workers: int = pydantic.Field(1, alias="APP_THREADS")
@@ -239,6 +273,7 @@ def test_settings_refuse_an_invalid_value_that_the_writer_overrides(
     with pytest.raises(ConfigInvalid, match="valid integer"):
         writer.update({field: "many"})
 
+    # A valid value is stored, although the writer itself keeps using the 2 from its environment.
     writer.update({field: 3})
     assert writer.current.workers == 2
     assert writer.current.db.port == 2

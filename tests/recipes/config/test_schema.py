@@ -1,4 +1,10 @@
-"""Configuration models and the serialization of their values."""
+"""Configuration models and the serialization of their values.
+
+`build(model, field="text")` returns the value that a process gets from these stored texts; "__" in a name stands for
+the slash in a path. The models are in `models.py`: `Everything` is a dataclass with a field of each type, and `Model`
+is a pydantic model. In a schema, a `Leaf` is a field with a single value. It is stored as plain text if it has
+`text=True`, and is otherwise read as JSON where possible.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +72,7 @@ TEXTS = {
 
 @pytest.mark.parametrize("name", TEXTS)
 def test_values_are_converted_to_their_types(name: str) -> None:
+    """`TEXTS` has, for each field of `Everything`, a stored text and the value that it must become."""
     text, value = TEXTS[name]
     found = getattr(build(Everything, **{name: text}), name)
     assert found == value
@@ -89,6 +96,7 @@ def test_values_of_a_wrong_type_are_invalid(name: str, text: str, message: str) 
 
 
 def test_bytes_that_are_not_utf8_are_invalid() -> None:
+    """Stored bytes reach the model decoded with "surrogateescape". Even a str field must not accept the result."""
     with pytest.raises(ConfigInvalid, match="text is not UTF-8 text"):
         build(Everything, text=b"\xff".decode("utf-8", "surrogateescape"))
 
@@ -97,12 +105,14 @@ def test_bytes_that_are_not_utf8_are_invalid() -> None:
     "value", ["debug", "5", "true", "null", '"x"', "", " 5", "[", {"a": None}, [1, "b"], 1.5, None, False]
 )
 def test_untyped_values_are_read_as_written(value: Any) -> None:
+    """Without a type, strings that look like JSON, such as "5" and "true", must still come back as strings."""
     text = encode(value, Leaf(), "x")
     assert decode(text, Leaf()) == value
     assert type(decode(text, Leaf())) is type(value)
 
 
 def test_plain_text_needs_no_quotes() -> None:
+    """Only a string that would be read as JSON is quoted, and not even that if the field is known to be text."""
     assert encode("debug", Leaf(), "x") == "debug"
     assert encode("5", Leaf(), "x") == '"5"'
     assert encode("5", Leaf(text=True), "x") == "5"
@@ -120,6 +130,9 @@ def test_plain_text_needs_no_quotes() -> None:
     ],
 )
 def test_values_that_cannot_be_stored_are_refused(leaf: Leaf, value: Any) -> None:
+    """Bytes that are not UTF-8, NaN, arbitrary objects and lone surrogates have no stored form. The string "null" would
+    be read back as None in an optional text field. The error begins with the field's name, "x".
+    """
     with pytest.raises(UsageError, match=r"^x: "):
         encode(value, leaf, "x")
 
@@ -128,6 +141,7 @@ def test_values_that_cannot_be_stored_are_refused(leaf: Leaf, value: Any) -> Non
 
 
 def test_a_pydantic_model_validates_itself() -> None:
+    """Each text becomes its field's type. `named` is stored under its name, although it has an alias."""
     found = build(
         Model,
         text="5",
@@ -153,7 +167,9 @@ def test_a_pydantic_model_validates_itself() -> None:
 
 
 def test_errors_name_the_field_and_not_the_value() -> None:
-    """pydantic's error message contains the value, which would leak passwords into logs."""
+    """A validator of `Model` refuses numbers above 100. pydantic's own message contains the value, which could be a
+    password and must not reach the logs.
+    """
     with pytest.raises(ConfigInvalid) as refusal:
         build(Model, whole="101")
     assert str(refusal.value) == "whole: is too large"
@@ -161,6 +177,7 @@ def test_errors_name_the_field_and_not_the_value() -> None:
 
 
 def test_secrets_are_stored_as_they_are() -> None:
+    """A `SecretStr` is stored as its content and not as asterisks, and the secret "12" needs no JSON quotes."""
     schema = schema_of(Model)
     assert apply_changes({}, {"secret": pydantic.SecretStr("abc")}, schema) == {"secret": "abc"}
     assert apply_changes({}, requested_values({"secret": "12"}, None, schema), schema) == {"secret": "12"}
@@ -168,6 +185,9 @@ def test_secrets_are_stored_as_they_are() -> None:
 
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
 def test_a_pydantic_model_decides_about_unknown_fields(extra: Any) -> None:
+    """The key "unknown/x" is not a field. Depending on the model's `extra` setting it is an error, becomes an extra
+    field, or is ignored. `stack.unknown` collects the ignored keys.
+    """
     model = pydantic.create_model("Extra", __config__=pydantic.ConfigDict(extra=extra), known=(int, 0))
     stack = layers(model)
 
@@ -183,6 +203,8 @@ def test_a_pydantic_model_decides_about_unknown_fields(extra: Any) -> None:
 
 
 def test_any_error_of_a_model_makes_the_values_invalid() -> None:
+    """pydantic converts only ValueError and AssertionError. A KeyError must become `ConfigInvalid` too."""
+
     @dataclass
     class Picky:
         x: int = 0
@@ -195,6 +217,7 @@ def test_any_error_of_a_model_makes_the_values_invalid() -> None:
 
 
 def test_typed_dict() -> None:
+    """In the TypedDict `Typed`, "text" is required and "whole" is an optional int."""
     assert build(Typed, text="a", whole="2") == {"text": "a", "whole": 2}
     assert build(Typed, text="a") == {"text": "a"}
     with pytest.raises(ConfigInvalid, match="text: Field required"):
@@ -211,6 +234,7 @@ def test_fields_without_default_are_required() -> None:
 
 
 def test_a_model_that_contains_itself() -> None:
+    """`Tree.below` is another `Tree`. It counts as a single JSON value, so that the schema does not recurse forever."""
     schema = schema_of(Tree)
     assert build(Tree, name="a", below='{"name":"b"}') == Tree("a", Tree("b"))
     assert isinstance(find_field(schema, "below"), Leaf)
@@ -257,17 +281,20 @@ def test_values_are_read_only() -> None:
 
 
 def test_a_record_may_be_one_json_object_and_keys_take_precedence() -> None:
+    """The port is stored twice: as 1 in the JSON object at "db", and as 2 at its own key "db/port"."""
     found = build(Everything, db='{"host":"a","port":1}', db__port="2")
     assert found.db == Db("a", Port(2))
     assert build(dict, db='{"host":"a","port":1}', db__port="2") == {"db": {"host": "a", "port": 2}}
 
 
 def test_a_value_with_fields_below_is_invalid() -> None:
+    """ "db" is stored as the number 5, so it cannot also be a record with the field "db/host"."""
     with pytest.raises(ConfigInvalid, match="db/host is below"):
         build(dict, db="5", db__host="a")
 
 
 def test_a_key_below_a_single_value_is_unknown() -> None:
+    """`whole` is an int, so it has no field "x". `stack.unknown` collects the keys that were ignored."""
     stack = layers(Everything)
     stack.build({"whole": "1", "whole/x": "2", "nothing": "3"})
     assert stack.unknown == ["nothing", "whole/x"]  # type: ignore[attr-defined]  # see above

@@ -1,4 +1,11 @@
-"""The types that a file and a ``type`` alias give to stored text."""
+"""The types that a file and a ``type`` alias give to stored text.
+
+Without a model, the values in a configuration's file are *hints*: stored text is read as the same type if it can be,
+and is never invalid otherwise. The `file` fixture has the bool `debug`, the strings `version` and `db/pin`, the int
+`workers` and the date `since`. `update_stored` writes raw texts, whereas `update` takes Python values.
+
+All fields of the model `Aliased` are declared through type aliases.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +85,9 @@ def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None
 
 
 def test_an_update_is_read_back_equal_or_refused(client: coord.Client, file: Path) -> None:
+    """Each value is written to each field of the file. Only those that would be read back differently may be refused: a
+    date where the file has none, and a number where it has a string.
+    """
     config = client.config("/app/", file=file)
     day = date(2021, 2, 3)
     values = ["0042", "+15550100", "1.10", "no", "null", '"8"', "2021-02-03", 8, 0.01, True, None, day]
@@ -115,6 +125,9 @@ def test_a_file_may_have_a_byte_order_mark(
 
 
 def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The file makes `version` a string, but its default makes it a number, so "1.10" is read as 1.1. The default None
+    gives `debug` no type, so the file's hint applies, and the environment's "False" is read as a bool.
+    """
     monkeypatch.setenv("APP_DEBUG", "False")
     config = client.config("/app/", defaults={"version": 1, "debug": None}, file=file, env_prefix="APP_")
     values = config.update_stored({"version": "1.10"}).new
@@ -123,12 +136,16 @@ def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, m
 
 
 def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> None:
+    """ "1.10", "1" and "2" stay strings, because the aliases name string types. Paths reach into an aliased map or
+    record.
+    """
     texts = {"name": "1.10", "level": "1", "labels/b": "2", "db/host": "db1", "tree/a": "{}"}
 
     with client.config("/app/", Aliased) as config:
         config.update_stored(texts)
         assert config.current == Aliased(name="1.10", level="1", labels={"a": "x", "b": "2"}, db=Db("db1", 2))
 
+        # `check` tests texts against the schema that this process publishes. `level` is either "1" or "debug".
         until(lambda: config.status().processes and not config.check(texts), "the schema is published")
         assert config.check({"level": '"1"'}) == ()
         with pytest.raises(ConfigInvalid):
@@ -136,6 +153,9 @@ def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> Non
 
 
 def test_an_alias_is_written_as_version_1_1_reads_it(client: coord.Client) -> None:
+    """coord 1.1 reads a field with an aliased type as one JSON value. Such processes may still be running, so strings
+    are stored with quotes, and a record or a map is stored whole instead of one key for each part.
+    """
     config = client.config("/app/", Aliased, defaults={"db": {"port": 3}})
 
     change = config.update({"name": "null", "level": "1", "db": {"host": "a"}})

@@ -1,4 +1,14 @@
-"""Updating a configuration: requests, conflicts, lost responses and history. No network."""
+"""Updating a configuration: requests, conflicts, lost responses and history. No network.
+
+`config(client)` is an unopened configuration at "/app/" with the model `Settings(level=0, name="")`, in which levels of
+100 and above are invalid. `server.server` is the store itself, so a write to it is an edit from outside coord. It
+starts at revision 1, and each write adds one. `stored(server)` returns the configuration's keys. No background task
+runs: an open configuration sees the writes of others only after `catch_up`.
+
+An update reads the state, and then writes the fields and a history entry in one conditional transaction. After a lost
+response, it looks for its own entry to learn whether it was applied. Those tests replace `client._commit`, which sends
+each transaction, and run `new_update(client).apply(count_up)`, an update that adds 1 to the level.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +59,7 @@ def client(server: Server) -> Client:
 
 
 def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
+    """One request reads the state and one writes it, whether or not the configuration is open."""
     change = config(client).update({"level": 5, "name": "x"})
     assert change == ConfigChange(Settings(), Settings(5, "x"), ("level", "name"), 2)
     assert len(client.requests) == 2
@@ -65,6 +76,8 @@ def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
 
 
 def test_a_field_called_timeout(server: Server, client: Client) -> None:
+    """`update` has a `timeout` argument of its own. A field with that name must not be confused with it."""
+
     @dataclass(frozen=True)
     class Slow:
         timeout: int = 5
@@ -81,6 +94,9 @@ def test_a_field_called_timeout(server: Server, client: Client) -> None:
 
 
 def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: Any) -> None:
+    """A lock named "/app/migrate" has its key below the configuration's prefix. That key has a lease, so it is neither
+    read, logged as unknown, nor restored by a rollback. "/app/12/34" has no lease, and is an ordinary field.
+    """
     loose: Config[dict[str, Any]] = Config(client, "/app/", dict)
 
     with config(client) as opened, Lock(client, "/app/migrate") as held:
@@ -101,6 +117,7 @@ def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: A
 
 
 def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
+    """An update with fixed values is refused if the store differs from what the open configuration shows."""
     with config(client) as opened:
         opened.update({"level": 1})
         catch_up(opened)
@@ -121,6 +138,7 @@ def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
 
 
 def test_a_conflict_between_reading_and_writing(server: Server, client: Client) -> None:
+    """Another program writes after the update has read the state, just before its transaction arrives."""
     with config(client) as opened:
         before_next_write(client, lambda: server.server.put(b"/app/name", b"other"))
         with pytest.raises(ConfigConflict):
@@ -130,6 +148,9 @@ def test_a_conflict_between_reading_and_writing(server: Server, client: Client) 
 
 
 def test_a_function_is_called_again_after_a_conflict(server: Server, client: Client) -> None:
+    """Another program writes just before each update's transaction arrives. The function must run again on the new
+    state: 10 + 1 in the first update, and with the other program's name in the second.
+    """
     before_next_write(client, lambda: server.server.put(b"/app/level", b"10"))
     with config(client) as opened:
         assert opened.update(lambda now: {"level": now.level + 1}).new.level == 11
@@ -165,6 +186,7 @@ def before_next_write(client: Client, act: Callable[[], object]) -> None:
     ],
 )
 def test_invalid_changes_are_not_written(server: Server, client: Client, changes: Any, error: type[Exception]) -> None:
+    """The level is too large or not a number, the field does not exist, or the change is not a mapping at all."""
     with config(client) as opened, pytest.raises(error):
         opened.update(changes)
 
@@ -184,6 +206,9 @@ def test_default_uncovers_the_layer_below(server: Server, client: Client) -> Non
 
 
 def test_an_invalid_state_is_repaired_by_setting_the_field(server: Server, client: Client) -> None:
+    """The stored level is not UTF-8. A function cannot be called without a valid state, and an update of another field
+    would leave it invalid. Only overwriting the level works.
+    """
     server.server.put(b"/app/level", b"\xff")
 
     with pytest.raises(ConfigInvalid, match="not UTF-8"):
@@ -193,11 +218,13 @@ def test_an_invalid_state_is_repaired_by_setting_the_field(server: Server, clien
 
     assert config(client).update({"level": 1}).new == Settings(1)
 
+    # The first entry records the edit from outside. "\udcff" is the byte 0xff, decoded with "surrogateescape".
     first, _ = config(client).history()
     assert config(client).diff(first.revision)[0].before == "\udcff", "the history has the exact bytes"
 
 
 def test_large_states_are_one_transaction(server: Server, client: Client) -> None:
+    """Each update writes 245 fields and still takes a single revision, because its operations are nested in groups."""
     # More fields than one transaction has operations.
     many = {f"f{number:04}": number for number in range(4 * MAX_OPERATIONS + 5)}
     opened = config(client, dict)
@@ -207,6 +234,8 @@ def test_large_states_are_one_transaction(server: Server, client: Client) -> Non
 
     # Another client deletes a field between the read and the write.
     before_next_write(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/f0200"),))))
+
+    # Only 60 fields can be compared, and this must be one of them. The retry then starts from the fallback 5.
     change = opened.update(lambda now: {"f0200": now.get("f0200", 5) + 1})
     assert change.revision == 5
     assert change.new["f0200"] == 6, "a field that changes is always compared"
@@ -215,6 +244,9 @@ def test_large_states_are_one_transaction(server: Server, client: Client) -> Non
 
 
 def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> None:
+    """The name is deleted just before the write. The retry sees the default "", so the level becomes 0 + 5 and not 1 +
+    5.
+    """
     config(client).update({"level": 1, "name": "x"})
     before_next_write(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/name"),))))
     assert config(client).update(lambda now: {"level": len(now.name) + 5}).new == Settings(5)
@@ -249,7 +281,10 @@ def lose_response(client: Client, and_then: Callable[[], object] = str) -> None:
 
 
 def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, client: Client) -> None:
-    """The other entry has the number that our own entry had in an earlier attempt."""
+    """The first write never arrives, and meanwhile another program sets the level to 7. The history entry for that edit
+    gets the number that the first write would have used. The update must still recognize its own entry, and add 1 only
+    once.
+    """
     original = client._commit
     writes: list[Txn] = []
 
@@ -272,10 +307,13 @@ def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, 
     assert written.before == {"level": "7"}
     assert written.after == {"level": "8"}
     assert written.revision == 3
+
+    # The lost write, its failed repetition, the write that is applied, and its repetition, which finds the entry.
     assert len(writes) == 4
 
 
 def test_a_lost_response_is_found_although_others_wrote_since(server: Server, client: Client) -> None:
+    """The update sets the level to 1, but before it can retry, a second update makes it 2. It must not add 1 again."""
     lose_response(client, lambda: config(client).update(lambda now: {"level": now.level + 1}))
     written = run_blocking(new_update(client).apply(count_up))
 
@@ -285,6 +323,9 @@ def test_a_lost_response_is_found_although_others_wrote_since(server: Server, cl
 
 
 def test_a_short_history_leaves_the_outcome_unknown(server: Server, client: Client) -> None:
+    """The update is applied, but its response is lost. Before it retries, another update that keeps only one history
+    entry deletes the evidence.
+    """
     other = config(client, keep=1)
     lose_response(client, lambda: other.update(lambda now: {"level": now.level + 1}))
 
@@ -293,7 +334,10 @@ def test_a_short_history_leaves_the_outcome_unknown(server: Server, client: Clie
 
 
 def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
-    """A key that made the first request fail is deleted again, so that a delayed copy of the request succeeds."""
+    """The first write is delayed in the network, and a new key makes its repetition fail. Just before the update tries
+    again from the new state, that key is deleted and the delayed write is applied after all. The update must recognize
+    it, so that the level and the history each grow only once.
+    """
     late: list[Txn] = []
     original = client._commit
 
@@ -318,6 +362,10 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
 
 @pytest.mark.parametrize("failure", [RequestRefused("no space", code=8), None])
 def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client, failure: Any) -> None:
+    """The first write may have been applied, so a later refusal or timeout must not suggest that
+    nothing was written.
+    """
+
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         """Lose every write, or lose the first and refuse the others."""
         if not request.writes:
@@ -332,6 +380,9 @@ def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, cl
 
 
 def test_requests_that_cannot_have_arrived_end_with_a_timeout(server: Server, client: Client) -> None:
+    """`Unavailable` means that a request was not sent. Each one fails like that until the timeout, so nothing is in
+    doubt.
+    """
     client.failures = [Unavailable("no server")] * 300
     with pytest.raises(CallTimeout, match="did not respond in time"):
         config(client).update({"level": 1})
@@ -383,6 +434,7 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
     ]
     assert opened.diff(6) == ()
 
+    # A rollback stores the state of that revision as a new change.
     change = opened.rollback(3)
     assert change.new == Settings(2, "a")
     assert change.revision == 7
@@ -394,6 +446,7 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
 
 
 def test_unknown_revisions_are_refused(client: Client) -> None:
+    """The history has a single entry, at revision 2, and the error lists it."""
     opened = config(client)
     opened.update({"level": 1})
 
@@ -405,6 +458,7 @@ def test_unknown_revisions_are_refused(client: Client) -> None:
 
 
 def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Client) -> None:
+    """A writer without a model has stored the level 100 at revision 2. A writer with the model must not restore it."""
     config(client, dict).update({"level": 100})
     config(client, dict).update({"level": 1})
 
@@ -414,6 +468,10 @@ def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Clien
 
 
 def test_a_history_of_one_entry_omits_changes_by_others(server: Server, client: Client) -> None:
+    """An edit from outside normally gets an entry of its own.
+
+    With `keep=1`, there is room only for the update's entry.
+    """
     opened = config(client, keep=1)
 
     for level in (b"7", b"8"):
@@ -425,6 +483,9 @@ def test_a_history_of_one_entry_omits_changes_by_others(server: Server, client: 
 
 
 def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
+    """The history's range contains garbage. Entries have keys of 16 digits, so the update is stored as number 8, after
+    the invalid number 7, and is the only entry that `history` returns.
+    """
     history = key_ranges().history
     for key in (b"x", b"", b"0000000000000007"):
         server.server.put(history + key, b"?")
@@ -443,11 +504,15 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
     with pytest.raises(ConfigInvalid, match="delete it"):
         opened.update({"level": 2})
 
+    # Valid JSON of the wrong shape is no entry either.
     for value in (b"[]", b'{"state":{"a":1},"changed":[],"author":""}', b'{"state":{},"changed":[],"author":5}'):
         assert parse_entry(KeyValue(b"k", value)) is None
 
 
 def test_a_rollout_in_an_old_history_entry_is_not_a_field() -> None:
+    """The state in this entry has the key "/rollout", which is not a valid path of a field. Only "a/b" must be
+    returned.
+    """
     entry = parse_entry(KeyValue(b"k", b'{"state":{"a/b":"1","/rollout":"{}"},"changed":[],"author":"","time":0}'))
     assert entry is not None
     assert entry == HistoryEntry(0, 0.0, "", (), {"a/b": "1"})
@@ -455,6 +520,7 @@ def test_a_rollout_in_an_old_history_entry_is_not_a_field() -> None:
 
 @pytest.mark.parametrize("prefix", ["", "/", "coord", "coord/x", b"//"])
 def test_invalid_prefixes(client: Client, prefix: Any) -> None:
+    """A configuration cannot be at the root of the store, or below "coord/", where the library keeps its own keys."""
     with pytest.raises(UsageError):
         Config(client, prefix, dict)
 
@@ -466,6 +532,9 @@ def test_invalid_options(client: Client, options: Any) -> None:
 
 
 def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
+    """A tool without a model edits the raw texts. With `if_revision`, only the first of two edits of the same state
+    succeeds.
+    """
     tool: Config[dict[str, Any]] = Config(Client(Sandbox(), 1), "/app/", author="console")
     tool.update_stored({"workers": "4", "level": "info"})
     seen = tool.stored()
@@ -484,6 +553,9 @@ def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
 
 
 def test_a_lost_response_is_resolved_without_the_entry_for_an_outside_edit(server: Server, client: Client) -> None:
+    """Each history entry has a copy of the 6,000-byte name, and requests are limited to 10,000 bytes. The update
+    therefore has to omit the entry for the edit from outside. It must still find its own entry after a lost response.
+    """
     # A direct write, too large to fit into a request twice.
     server.server.txn(Txn(then=(Put(b"/app/name", b"x" * 6000),)))
     lose_responses(client, True)  # the next write is applied, but its response is lost
