@@ -1,4 +1,9 @@
-"""How the methods of a queue find a job by its ID."""
+"""How the methods of a queue find a job by its ID.
+
+`sandbox` is an in-process server with a simulated clock. `@each_method` runs a test with `job`, `discard` and `cancel`,
+which all return something true if they find the job. A job's content names the key under which it was enqueued. If the
+job is not there, they *scan* the keys of all ready or delayed jobs.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ each_method = pytest.mark.parametrize("method", ["job", "discard", "cancel"])
 
 
 def has_scanned(client: DirectBackend) -> bool:
+    """Return whether the client has read the range of all ready or all delayed jobs."""
     keys = QueueKeys("mail")
     return any(isinstance(request, Get) and request.key in (keys.delayed, keys.ready) for request in client.requests)
 
@@ -35,6 +41,7 @@ def test_a_job_that_has_not_moved_is_found_without_a_scan(
 
 @each_method
 def test_a_job_that_has_moved_is_found(sandbox: Sandbox, method: str) -> None:
+    """The delayed nack moves the job away from the key that its content names."""
     mail = Queue[str](sandbox.client(), "mail")
     job_id = mail.put("x", priority=0)
     mail.take().nack(delay="1h")
@@ -44,6 +51,7 @@ def test_a_job_that_has_moved_is_found(sandbox: Sandbox, method: str) -> None:
 
 @each_method
 def test_a_job_whose_content_does_not_name_its_key_is_found(sandbox: Sandbox, method: str) -> None:
+    """coord 1.3 did not record the key. The test overwrites a job's content with that older form."""
     mail = Queue[str](sandbox.client(), "mail")
     job_id = mail.put("x", delay="1h")
     content_of_1_3 = Content(b"x", {"type": "text"})
@@ -63,6 +71,7 @@ def test_an_id_must_be_a_str(sandbox: Sandbox, method: str) -> None:
 
 @pytest.mark.parametrize("method", ["job", "discard", "cancel", "revive"])
 def test_an_empty_id_is_only_unknown(sandbox: Sandbox, method: str) -> None:
+    """An empty ID is no `UsageError`. Each method returns None or False, as for any job that does not exist."""
     mail = Queue[str](sandbox.client(), "mail")
 
     assert not getattr(mail, method)("")
@@ -70,6 +79,7 @@ def test_an_empty_id_is_only_unknown(sandbox: Sandbox, method: str) -> None:
 
 @pytest.mark.parametrize("timeout", [0, 60])
 def test_the_timeout_of_a_wait_names_the_job(sandbox: Sandbox, timeout: float) -> None:
+    """Nobody takes the job, so the wait for its outcome times out."""
     mail = Queue[str](sandbox.client(), "mail")
     job_id = mail.put("x")
 

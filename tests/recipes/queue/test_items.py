@@ -1,4 +1,8 @@
-"""Items arrive as they were sent, or are refused."""
+"""Items arrive as they were sent, or are refused.
+
+`mail_queue(sandbox, *items, **options)` opens the queue "mail" with a new client of an in-process server, and puts
+these items. `drain` takes and acknowledges all ready jobs, and returns their items.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +36,14 @@ MAIL = Mail("alice", datetime(2026, 1, 1, tzinfo=UTC), {7: (1, 2)})
 
 @pytest.mark.parametrize("item", [{7: 100}, {"a": [({None: 1},)]}, {True: 1}])
 def test_keys_must_be_strings(sandbox: Sandbox, item: object) -> None:
+    """JSON would silently turn these keys into strings, at any depth, so the consumer would get a different item."""
     with pytest.raises(UsageError, match="must be a str, got"):
         mail_queue(sandbox, item)
 
 
 @pytest.mark.parametrize("item", [MAIL, Login(userName="alice")])
 def test_a_model_restores_the_types(sandbox: Sandbox, item: Any) -> None:
+    """Plain JSON would lose the datetime, the int key and the tuple of `MAIL`. `Login` has a field with an alias."""
     assert drain(mail_queue(sandbox, item, model=type(item))) == [item]
 
 
@@ -45,6 +51,7 @@ def test_put_refuses_what_would_not_arrive_unchanged(sandbox: Sandbox) -> None:
     with pytest.raises(UsageError, match="not a valid Mail: to: Input should be a valid string"):
         mail_queue(sandbox, {"to": 7}, model=Mail)
 
+    # pydantic serializes a secret as asterisks, so the consumer would not get the password.
     with pytest.raises(UsageError, match="would arrive changed"):
         mail_queue(sandbox, Login(userName="alice", password=SecretStr("x")), model=Login)
 
@@ -60,6 +67,7 @@ def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: p
     with next(iter(mail)) as job:
         assert job.item == MAIL
 
+    # The invalid job waits for a retry. Its error names the model, but does not quote the item.
     (failed,) = mail.delayed().jobs
     assert failed.attempts == 1
     assert "not a valid Mail" in failed.reason

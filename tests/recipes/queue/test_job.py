@@ -1,4 +1,12 @@
-"""Acknowledgement, redelivery and dead jobs. The simulation covers concurrency and most faults."""
+"""Acknowledgement, redelivery and dead jobs. The simulation covers concurrency and most faults.
+
+`sandbox` is an in-process server with a simulated clock. `mail_queue(sandbox, *items, **options)` opens the queue
+"mail" with a new client, and puts these items; the first such client is `sandbox.clients[0]`. `drain` takes and
+acknowledges the jobs that are ready, and returns their items. `fail` takes a job and raises an error in its block.
+
+`lose_responses(client, applied, then=...)` makes the client's next write raise `OutcomeUnknown`. `applied` says whether
+the write takes effect, and `then` runs before the client can retry. Calls time out after 5 s.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +29,7 @@ from tests.support.direct_backend import Sandbox
 
 
 def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None:
+    """Job "0" fails. Without a backoff it is the next one to be taken, ahead of job "1", as its second attempt."""
     mail = mail_queue(sandbox, "0", "1", backoff=0)
 
     with pytest.raises(KeyError), mail.take():
@@ -41,6 +50,7 @@ def test_an_exception_requeues_the_job_at_its_position(sandbox: Sandbox) -> None
 
 
 def test_a_delayed_nack_keeps_the_position(sandbox: Sandbox) -> None:
+    """Job 0 is skipped for 30 s. Once it is due, it comes before job 2, which was enqueued after it."""
     mail = mail_queue(sandbox, 0, 1, 2)
 
     mail.take().nack(delay=30)
@@ -62,6 +72,10 @@ def test_leaving_the_block_of_a_lost_job_raises(sandbox: Sandbox) -> None:
 
 
 def test_the_visibility_timeout_can_be_extended(sandbox: Sandbox) -> None:
+    """`extend` restarts the timeout, by default with the queue's 5 s.
+
+    Once it has passed, the job can be taken again.
+    """
     mail = mail_queue(sandbox, "x", visibility_timeout=5)
     job = mail.take()
 
@@ -96,6 +110,9 @@ def test_ack_and_nack_can_be_retried_after_an_unknown_outcome(sandbox: Sandbox, 
 
 
 def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(sandbox: Sandbox) -> None:
+    """The retry finds the claim gone, as it would after a successful ack. But the job still exists, so the ack must
+    fail.
+    """
     mail = mail_queue(sandbox, "x")
     job = mail.take()
 
@@ -115,6 +132,8 @@ def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
     job = mail.take()
     sandbox.server.revoke(job.lease)
     sandbox.clients[0].lose()
+
+    # This take notices the lost consumer. `join(0)` would raise if dead jobs counted as unfinished.
     assert drain(mail) == []
     mail.join(0)
 
@@ -124,6 +143,7 @@ def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
     assert first.reason == "no luck"
     assert second.reason == "the consumer was lost"
 
+    # Each call succeeds only once: afterwards the first job is no longer dead, and the second is gone.
     assert mail.revive(first.id) is True
     assert mail.discard(second.id) is True
     assert mail.revive(first.id) is False
@@ -134,6 +154,10 @@ def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
 
 
 def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
+    """Attempts are unlimited, but `retry=False` makes the job dead after its first.
+
+    It cannot be combined with a delay.
+    """
     mail = mail_queue(sandbox, "x", max_attempts=None)
 
     with mail.take() as job:
@@ -146,6 +170,9 @@ def test_a_nack_can_skip_the_remaining_attempts(sandbox: Sandbox) -> None:
 
 @pytest.mark.parametrize("applied", [True, False])
 def test_a_nack_without_retry_succeeds_only_if_the_job_is_dead(sandbox: Sandbox, applied: bool) -> None:
+    """The retry finds the claim gone in both cases. Only if the lost write was applied is the job dead, and the nack
+    done.
+    """
     mail = mail_queue(sandbox, "x")
     job = mail.take()
 
@@ -158,6 +185,7 @@ def test_a_nack_without_retry_succeeds_only_if_the_job_is_dead(sandbox: Sandbox,
 
 
 def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
+    """One job is running, one has lost its consumer, one is ready and one is delayed. The fifth ID does not exist."""
     mail = mail_queue(sandbox)
     ids = [*mail.put_many(["running", "orphaned", "waiting"]), mail.put("delayed", delay=60), "unknown"]
 
@@ -172,6 +200,9 @@ def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
 
 
 def test_discard_of_a_dead_job_survives_a_lost_response(sandbox: Sandbox) -> None:
+    """The retry finds the job gone, and must report that as its own success, although another job
+    was requeued before.
+    """
     mail = mail_queue(sandbox)
     job_id, _ = mail.put_many(["dead", "requeued"])
     mail.take().nack(retry=False)
@@ -183,6 +214,7 @@ def test_discard_of_a_dead_job_survives_a_lost_response(sandbox: Sandbox) -> Non
 
 
 def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: Sandbox) -> None:
+    """The retry finds the job gone. Returning True would wrongly promise that it did not run again."""
     mail = mail_queue(sandbox)
     other = mail_queue(sandbox)
     job_id = mail.put("x")
@@ -195,6 +227,7 @@ def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: S
 
 
 def test_discard_does_not_claim_a_job_that_may_have_run(sandbox: Sandbox) -> None:
+    """The retry finds the job gone. Returning True would wrongly promise that it never ran."""
     mail = mail_queue(sandbox)
     other = mail_queue(sandbox)
     job_id = mail.put("x")
@@ -214,6 +247,7 @@ def lose_consumer(sandbox: Sandbox, mail: Queue) -> None:
 
 
 def test_only_the_first_loss_of_a_consumer_skips_the_backoff(sandbox: Sandbox) -> None:
+    """The job is rejected once, which does not count as a loss, and then loses its consumer twice."""
     mail = mail_queue(sandbox, "x", backoff=100)
     mail.take().nack(delay=0)
 
@@ -221,6 +255,8 @@ def test_only_the_first_loss_of_a_consumer_skips_the_backoff(sandbox: Sandbox) -
     lose_consumer(sandbox, mail)  # now it is delayed
 
     assert drain(mail) == []
+
+    # Jobs that lose their consumer get jitter: between half of the backoff of 100 s and all of it.
     assert 50 <= mail.delayed().jobs[0].due_at - time.time() < 100
 
 
@@ -237,6 +273,7 @@ def test_a_unique_key_is_held_until_its_job_ends(sandbox: Sandbox, end: str) -> 
         job.nack(delay=0)
     assert mail.put("waiting", unique_key="a/b", timeout=0) == first
 
+    # End the job. This is the second of its two attempts, so a nack or a loss makes it dead.
     if end == "loss":
         lose_consumer(sandbox, mail)
     elif end in ("ack", "nack"):
@@ -251,6 +288,9 @@ def test_a_unique_key_is_held_until_its_job_ends(sandbox: Sandbox, end: str) -> 
 
 
 def test_a_dead_job_needs_its_unique_key_to_be_revived(sandbox: Sandbox) -> None:
+    """A dead job gives up its unique key, so two jobs with the key "k" can be dead. Only one of them can be queued
+    again.
+    """
     mail = mail_queue(sandbox)
     ids = list[str]()
     for item in ("first", "second"):
@@ -282,6 +322,9 @@ def delays(sandbox: Sandbox, mail: Queue) -> list[float]:
 
 
 def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(sandbox: Sandbox) -> None:
+    """The job fails until it is dead. Its 19 delays double from 1 s up to an hour, and jitter takes up to half off
+    each.
+    """
     mail = mail_queue(sandbox, "x")
     found = delays(sandbox, mail)
 
@@ -301,10 +344,14 @@ def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(sandbox: Sandb
     ],
 )
 def test_the_backoff_can_be_chosen(sandbox: Sandbox, backoff: Any, expected: list[float]) -> None:
+    """The job fails three times with a KeyError, so it waits twice. A backoff is a duration, a tenacity strategy or a
+    function.
+    """
     assert delays(sandbox, mail_queue(sandbox, "x", max_attempts=3, backoff=backoff)) == expected
 
 
 def test_a_nack_backs_off_even_if_the_strategy_fails(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
+    """The backoff function raises. That is logged, and the default delay applies."""
     mail = mail_queue(sandbox, "x", backoff=lambda attempts, error: 1 / 0)
     mail.take().nack()
     assert mail.depth().delayed == 1
@@ -316,6 +363,9 @@ def test_a_nack_backs_off_even_if_the_strategy_fails(sandbox: Sandbox, caplog: p
     [SystemExit(2), asyncio.CancelledError(), GeneratorExit(), BaseExceptionGroup("", [KeyboardInterrupt()])],
 )
 def test_only_three_interruptions_are_free(sandbox: Sandbox, interruption: BaseException) -> None:
+    """An exit or a cancellation is not the job's fault, so the first three requeue it without counting an attempt.
+    Without that limit, a job that is always interrupted would never be dead.
+    """
     mail = mail_queue(sandbox, "first", "second", max_attempts=1)
 
     # The fourth interruption counts as the only attempt of the first job.
@@ -349,11 +399,15 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     third, fourth, crash = info.failures
     assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
     assert fourth.attempt == 4
+
+    # The revival has reset the count of attempts.
     assert crash.attempt == 1
     assert crash.error == "the consumer was lost"
 
     assert {(failure.host, failure.pid) for failure in info.failures} == {(socket.gethostname(), os.getpid())}
     assert all(began - 0.01 <= failure.at <= time.time() + 0.01 for failure in info.failures)
+
+    # The traceback shows the helper that raised. Errors are cut to 500 characters, and tracebacks to 4,000.
     assert ", in fail\n" in fourth.traceback
     assert len(fourth.error + fourth.traceback) <= 4500
 
@@ -363,6 +417,9 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
 
 
 def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(sandbox: Sandbox) -> None:
+    """Each `take` gives back the job that its caller never saw. Five rounds would use up both the job's single attempt
+    and its three uncounted interruptions, if they counted as either.
+    """
     mail = mail_queue(sandbox, "x", max_attempts=1)
 
     # Each claim is applied, but its response is lost and the timeout passes.
@@ -377,6 +434,9 @@ def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(sandbox
 
 
 def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(sandbox: Sandbox) -> None:
+    """The transaction that takes the job is delayed in the network until `take` has given up. If it could still
+    succeed, the job would be held by a client that does not know about it.
+    """
     mail = mail_queue(sandbox, "x", max_attempts=1)
     client = sandbox.clients[0]
     commit = client._commit
@@ -399,6 +459,8 @@ def test_a_claim_that_arrives_after_its_take_has_timed_out_fails(sandbox: Sandbo
 
 
 def test_an_interrupted_take_does_not_count_as_an_attempt(sandbox: Sandbox) -> None:
+    """The job has a single attempt, so it would be dead if the `take` that Ctrl-C interrupts had used it."""
+
     def interrupt() -> None:
         raise KeyboardInterrupt
 
@@ -415,6 +477,7 @@ def test_an_interrupted_take_does_not_count_as_an_attempt(sandbox: Sandbox) -> N
 def test_a_job_that_is_never_acknowledged_is_requeued_with_a_warning(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, "x")
 
+    # The job is taken without `with`, and dropped immediately. The warning must point to this file.
     with pytest.warns(RuntimeWarning, match="never acknowledged") as warnings:
         assert next(iter(mail)).text == "x"
     assert [warning.filename for warning in warnings] == [__file__]
@@ -424,6 +487,11 @@ def test_a_job_that_is_never_acknowledged_is_requeued_with_a_warning(sandbox: Sa
 
 
 async def test_asyncio_cancels_the_block_of_a_lost_job(sandbox: Sandbox) -> None:
+    """The client loses its lease inside the block.
+
+    That cancels the sleep, and the block raises `JobLost` in its place.
+    """
+
     async def work(client: Any) -> None:
         async with aio.Queue(client, "mail").take():
             client.lose()

@@ -132,6 +132,9 @@ def client() -> Iterator[coord.Client]:
 @pytest.mark.parametrize("consume", [in_worker, in_async_worker, in_block, in_async_block])
 @pytest.mark.parametrize("name", CASES)
 def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: str, consume: Any) -> None:
+    """One job is handled by each handler in `CASES`, in each of the four ways to consume it. The case says what is
+    stored afterwards (None if the job is done), what is logged, and what a `with` block raises.
+    """
     case = CASES[name]
     is_block = consume in (in_block, in_async_block)
     options: dict[str, Any] = {"max_attempts": case.max_attempts, "backoff": "1h", "visibility_timeout": "1h"}
@@ -152,6 +155,7 @@ def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: s
     with pytest.raises(coord.errors.QueueEmpty):
         queue.take(timeout=0)  # requeues a job that has lost its consumer
 
+    # Only a worker records a timeout as such. After a block, it looks like the loss of the consumer.
     expected = ("dead", 1, "the consumer was lost") if is_block and name == "times out" else case.stored
     job = queue.job(job_id)
     assert (job and (job.state.value, job.attempts, job.reason.partition(":")[0])) == expected

@@ -1,4 +1,13 @@
-"""The requests of `wait` and `cancel`, and what a compaction does to them. The simulation covers their answers."""
+"""The requests of `wait` and `cancel`, and what a compaction does to them. The simulation covers their answers.
+
+A finished job leaves no key. `wait` finds out how it has ended by a binary search in the store's history, starting from
+the revision in the job's ID, and returns True if it was acknowledged.
+
+`sandbox` is an in-process server with a simulated clock. Each `mail_queue(sandbox, *items)` opens the queue "mail" with
+a new client, which is appended to `sandbox.clients` and records its `requests`. `drain` takes and acknowledges all
+ready jobs. `lose_responses(client, applied, then=...)` loses the response to the next write, and runs `then` before the
+retry.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +44,16 @@ def test_waiting_neither_polls_nor_writes(sandbox: Sandbox) -> None:
     for _ in range(1000):
         sandbox.server.put(b"unrelated", b"")
     assert waiter.wait(job_id, timeout=0)
+
+    # The two requests above, about ten for 1,000 revisions, and a few to begin and end the search.
     assert len(requests) <= 2 + 13
     assert not any(isinstance(request, Txn) and request.writes for request in requests)
 
 
 def test_an_outcome_is_known_until_its_end_is_compacted(sandbox: Sandbox) -> None:
+    """ "early" ends before the compaction and "late" after it. The former is then as unknown as an ID that never
+    existed.
+    """
     mail = mail_queue(sandbox)
     early, late = mail.put_many(["early", "late"])
     mail.take().ack()
@@ -57,6 +71,9 @@ def test_an_outcome_is_known_until_its_end_is_compacted(sandbox: Sandbox) -> Non
 def test_a_job_with_a_count_in_its_id_can_be_awaited_while_it_exists(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """IDs of coord 1.2 end with a count instead of a revision, which the patch imitates with the number 1. The job is
+    completed while `wait` is blocked, and its outcome must be found all the same.
+    """
     new_entries = producer._new_entries
     monkeypatch.setattr(producer, "_new_entries", lambda job, receipt, _, slot: new_entries(job, receipt, 1, slot))
     mail = mail_queue(sandbox)
@@ -68,6 +85,9 @@ def test_a_job_with_a_count_in_its_id_can_be_awaited_while_it_exists(
 
 
 def test_ids_stay_unique_if_a_restore_repeats_revisions(sandbox: Sandbox) -> None:
+    """A job's ID contains the latest revision that its producer has seen. Here that is 5 ahead of the store, as after a
+    restore from a backup, so the next ten puts pass through the same revisions again.
+    """
     mail = mail_queue(sandbox, "first")
 
     # The producer has seen revisions that the store has lost.
@@ -81,6 +101,7 @@ def test_ids_stay_unique_if_a_restore_repeats_revisions(sandbox: Sandbox) -> Non
 
 
 def test_cancelling_a_plain_job_does_not_scan_the_queue(sandbox: Sandbox) -> None:
+    """A job without a priority or a delay is found directly. A scan would show up as reads at a fixed revision."""
     mail = mail_queue(sandbox)
     ids = [mail.put("first"), mail.put("second"), *mail.put_many(["in", "a batch"])]
     requests = sandbox.clients[0].requests
@@ -94,6 +115,7 @@ def test_cancelling_a_plain_job_does_not_scan_the_queue(sandbox: Sandbox) -> Non
 def test_looking_for_a_job_survives_a_compaction(
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
+    """The revision at which the job is looked up is compacted twice. Each method must start over, and find the job."""
     mail = mail_queue(sandbox)
     job_id = mail.put("x", priority=1)  # which takes further reads to find
     read = sandbox.clients[0].range
@@ -111,6 +133,9 @@ def test_looking_for_a_job_survives_a_compaction(
 
 
 def test_an_ack_does_not_guess_whether_a_cancellation_has_won(sandbox: Sandbox) -> None:
+    """After a lost response, a job that is gone may have been acknowledged or cancelled. The queue stores only the ID
+    of the job that was cancelled last, so after another cancellation, only the history can tell which.
+    """
     mail = mail_queue(sandbox, "applied", "repeated", "cancelled")
     other = mail_queue(sandbox)
     client = sandbox.clients[0]

@@ -14,6 +14,10 @@ from tests.support.waiting import PATIENCE
 
 @pytest.mark.parametrize("fault", ["the response is too large", "the request is repeated"])
 def test_each_job_of_an_applied_claim_is_delivered_once(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    """A claim is the transaction that takes jobs. The worker's first one is applied, but a proxy then returns an error,
+    or sends it a second time so that it fails. The worker must notice that it holds those jobs: all ten run exactly
+    once, as their first attempt.
+    """
     runs: list[tuple[int, int]] = []
     faults = [fault]
 
@@ -37,5 +41,6 @@ def test_each_job_of_an_applied_claim_is_delivered_once(monkeypatch: pytest.Monk
         mail.consume(lambda job: runs.append((job.item, job.attempts)), concurrency=4).start()
         mail.join(PATIENCE)
 
+    # The fault was injected.
     assert not faults
     assert sorted(runs) == [(item, 1) for item in range(10)]

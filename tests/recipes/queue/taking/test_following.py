@@ -1,4 +1,14 @@
-"""When a worker on etcd watches the queue, and when it reads it."""
+"""When a worker on etcd watches the queue, and when it reads it.
+
+Reading a queue is expensive on etcd. A worker therefore reads its *page*, the first jobs, once, and then keeps it up to
+date from watch events. It reads again only if it cannot trust the watch. Idle consumers wait in a *line*, and only the
+first of them reacts to new jobs. The others check that it leaves no job waiting for 1.5 s.
+
+The `worker` fixture takes jobs step by step on a simulated clock. `worker.run(n)` takes and acknowledges n jobs, and
+returns their items. `worker.other` is the same queue in another client, `worker.reads` counts the reads, and
+`worker.stall()` silently stops all watch events. Of `worker.client`, `hub.watchers` are the open watches, and
+`while_waiting` is a list of actions, one of which runs each time that the worker would block.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +82,9 @@ def worker(sandbox: Sandbox) -> Worker:
 
 
 def test_a_backlog_slow_jobs_retries_and_waiting_need_only_the_first_read(worker: Worker) -> None:
+    """The worker gets through 70 jobs, two of them slow and one retried, and then waits for a new one. Events cover it
+    all.
+    """
     worker.other.put_many(range(70))
     worker.take().nack(delay=20)  # job 0 returns after the others
 
@@ -84,12 +97,17 @@ def test_a_backlog_slow_jobs_retries_and_waiting_need_only_the_first_read(worker
 
 
 def test_take_keeps_no_watch(worker: Worker) -> None:
+    """A plain `take` watches while it waits. Unlike a worker, it must close that watch when it returns."""
     worker.client.while_waiting.append(lambda: worker.other.put("x"))  # while `take` waits
     worker.queue.take().ack()
     assert not worker.client.hub.watchers
 
 
 def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: Worker) -> None:
+    """The first `take` learns of three jobs from its watch, which then stalls. The second one must read the queue
+    instead of continuing with these jobs, or it would miss the urgent one.
+    """
+
     def enqueue() -> None:
         """Enqueue three jobs that the worker sees, and then an urgent one whose event does not arrive."""
         worker.other.put_many(range(3))
@@ -108,6 +126,11 @@ def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: W
 def test_a_busy_worker_stops_watching_until_it_has_nearly_caught_up(
     sandbox: Sandbox, worker: Worker, revisions: int, resumes: bool
 ) -> None:
+    """A worker without a free slot stops watching after 500 events. Its next take starts a new watch only if at most
+    200 revisions have passed since it became busy, which the 200 unrelated writes prevent. Once it takes jobs quickly,
+    it watches again in either case.
+    """
+
     def flood() -> None:
         """Enqueue more jobs than a busy worker follows, and write `revisions` unrelated revisions."""
         worker.other.put_many(range(501))
@@ -127,6 +150,7 @@ def test_a_busy_worker_stops_watching_until_it_has_nearly_caught_up(
 
 
 def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With too many unread events, the worker drops them and reads the queue, in addition to its first read."""
     monkeypatch.setattr(follower, "MAX_LAG_EVENTS", 20)
     worker.other.put("first")
     worker.run()
@@ -139,6 +163,9 @@ def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: 
 
 @pytest.mark.parametrize("settles", [True, False])
 def test_late_events_hide_no_due_job(sandbox: Sandbox, worker: Worker, settles: bool) -> None:
+    """A page may miss a due job for at most 0.5 s. The stalled watch hides one for longer, so the next take must read
+    the queue, whether the worker has just acknowledged a job or still holds it.
+    """
     worker.other.put_many(range(9))
 
     with worker.take() as job:
@@ -153,6 +180,7 @@ def test_late_events_hide_no_due_job(sandbox: Sandbox, worker: Worker, settles: 
 
 
 def test_a_late_event_of_a_discard_is_no_race(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A claim fails because its job was discarded. The worker must not take that for a race with another consumer."""
     # After a lost race the worker would choose the last job of its page, which would break the order.
     monkeypatch.setattr("random.Random.randrange", lambda self, stop: stop - 1)
     ids = worker.other.put_many(range(9))
@@ -171,6 +199,9 @@ def add_stuck_waiter(sandbox: Sandbox) -> None:
 
 @pytest.mark.parametrize("first", [True, False])
 def test_an_idle_worker_outlives_a_stalled_watch(sandbox: Sandbox, worker: Worker, first: bool) -> None:
+    """Nothing tells the worker that its watch has stalled. It still finds the job, because it replaces its watch and
+    reads again every 45 to 75 s. If it is not first in line, it needs another 1.5 s to take over from the first.
+    """
     if not first:
         add_stuck_waiter(sandbox)
     start = sandbox.clock.now()
@@ -187,6 +218,9 @@ def test_an_idle_worker_outlives_a_stalled_watch(sandbox: Sandbox, worker: Worke
 def test_an_idle_worker_reads_once_per_missed_heartbeat(
     sandbox: Sandbox, worker: Worker, first: bool, heartbeats: bool, reads: int
 ) -> None:
+    """A job arrives after 25 s. A watch gets a heartbeat every 10 s, and while these arrive, the worker's first read is
+    its only one. Without them it also reads at about 12, 22 and 32 s, and the last of these reads finds the job.
+    """
     clock = sandbox.clock
     start = clock.now()
 
@@ -216,6 +250,10 @@ def test_an_idle_worker_reads_once_per_missed_heartbeat(
 
 
 def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, worker: Worker) -> None:
+    """etcd's gRPC proxy can end a watch silently. The worker, second in line, learns that its watch is proxied, and
+    must close it and read at each check instead.
+    """
+
     def confirm_as_proxy() -> None:
         for watcher in worker.client.hub.watchers.values():
             watcher.inbox.proxied = True
@@ -226,14 +264,17 @@ def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, wo
     worker.client.while_waiting += [confirm_as_proxy, worker.stall, lambda: worker.other.put("x")]
     assert worker.run() == ["x"]
 
+    # The first check is after 0.75 s. Without a watch, checks are 1.5 s apart.
     assert sandbox.clock.now() - start <= 0.75 + 1.5
     assert not worker.client.hub.watchers
 
 
 def test_a_waiter_reads_while_its_watch_is_not_confirmed(sandbox: Sandbox, worker: Worker) -> None:
+    """The worker is second in line, behind a stuck consumer. It must still find the job within the usual 1.5 s."""
     add_stuck_waiter(sandbox)
     start = sandbox.clock.now()
 
+    # The server never confirms a watch, and delivers no events.
     worker.client.hub.arrive = lambda: None
     worker.client.while_waiting.append(lambda: worker.other.put("x"))  # while the worker waits
 
@@ -242,6 +283,10 @@ def test_a_waiter_reads_while_its_watch_is_not_confirmed(sandbox: Sandbox, worke
 
 
 def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sandbox, worker: Worker) -> None:
+    """The worker is second in line, and checks every 0.75 s. It takes over only if two checks in a row see the same
+    job, because the first consumer may be just about to take a new one.
+    """
+
     def next_check() -> None:
         sandbox.clock.advance(0.75)
 
@@ -254,12 +299,19 @@ def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sand
     worker.client.while_waiting += [lambda: other.put("stays"), next_check, lambda: other.put("urgent", priority=0)]
 
     assert worker.run(2) == ["urgent", "stays"]
+
+    # One check for each brief job, and two for the one that stays.
     assert sandbox.clock.now() - start == 1.5 + 1.5
+
+    # The stuck consumer has been removed from the line.
     assert sandbox.server.keys(LINE) == []
     assert worker.reads == 1
 
 
 def test_a_worker_reads_again_if_a_restored_store_lacks_the_revision_of_its_page(worker: Worker) -> None:
+    """The server reports a future revision, as it does after a restore from a backup. The worker starts over with a
+    read.
+    """
     worker.other.put_many(range(70))
     worker.run()
 

@@ -1,4 +1,12 @@
-"""A worker claims its next job while the acknowledgement of the last one is in flight."""
+"""A worker claims its next job while the acknowledgement of the last one is in flight.
+
+Such a job is *early*: it counts as taken, but its handler starts only when the acknowledgement has freed a slot.
+
+The `harness` fixture runs each test with a blocking and with an asyncio worker, which has one slot by default. It holds
+back all acknowledgements and failures until `harness.network.open()` or `harness.finish()`. The handler returns
+immediately, except that it raises in the first attempt of the item "fail". `harness.runs` lists its calls as (item,
+attempt), and `harness.wait_until_taken(n)` asserts that n jobs become taken and that no more follow.
+"""
 
 from __future__ import annotations
 
@@ -135,6 +143,8 @@ def harness(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 def test_the_next_job_is_claimed_but_waits_for_the_acknowledgement(harness: WorkerHarness) -> None:
     harness.mail.put_many(range(5))
     harness.start()
+
+    # Job 0 has run and is not acknowledged yet. Job 1 is taken, but has not started.
     harness.wait_until_taken(2)
     assert harness.runs == [(0, 1)]
 
@@ -144,6 +154,7 @@ def test_the_next_job_is_claimed_but_waits_for_the_acknowledgement(harness: Work
 
 
 def test_a_free_slot_does_not_wait_for_the_acknowledgement_of_another(harness: WorkerHarness) -> None:
+    """The first acknowledgement is held back. The other two slots must still start jobs."""
     harness.mail.put(0)
     harness.start(concurrency=3)
     until(lambda: harness.network.held, "the first job has finished")
@@ -158,6 +169,7 @@ def test_a_free_slot_does_not_wait_for_the_acknowledgement_of_another(harness: W
 
 
 def test_no_job_overtakes_a_failed_one(harness: WorkerHarness) -> None:
+    """The failure of the first job is held back. If "next" were claimed meanwhile, it would run before the retry."""
     harness.mail.put_many(["fail", "next"])
     harness.start(backoff=0)
     harness.wait_until_taken(1)
@@ -168,6 +180,9 @@ def test_no_job_overtakes_a_failed_one(harness: WorkerHarness) -> None:
 
 
 def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement(harness: WorkerHarness) -> None:
+    """Job 0 waits for its acknowledgement, and job 1 is early. After the stop, job 1 is requeued as if it had never
+    been taken.
+    """
     harness.mail.put_many(range(3))
     harness.start()
     harness.wait_until_taken(2)
@@ -185,6 +200,10 @@ def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement
 
 
 def test_giving_back_is_retried(harness: WorkerHarness) -> None:
+    """The worker is stopped with job 1 early, and the first two requests that give it back fail.
+
+    It costs no attempt.
+    """
     harness.network.undo_errors += [CallTimeout("the server is unreachable")] * 2
     harness.mail.put_many(range(2))
     harness.start()
@@ -199,9 +218,14 @@ def test_giving_back_is_retried(harness: WorkerHarness) -> None:
 def test_a_slow_acknowledgement_leaves_the_early_job_to_others(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Job 1 may wait only 0.01 s for its slot, so the worker gives it back, and the test takes it
+    as another consumer.
+    """
     monkeypatch.setattr(dispatch, "EARLY_SECONDS", 0.01)
     harness.mail.put_many(range(3))
     harness.start()
+
+    # This key is rewritten whenever a job is requeued.
     returned_key = QueueKeys("mail").returned
     returned = until(lambda: harness.client.get(returned_key), "a job is given back")
 
@@ -218,6 +242,9 @@ def test_a_slow_acknowledgement_leaves_the_early_job_to_others(
 
 
 def test_an_early_job_of_a_lost_lease_is_not_started(harness: WorkerHarness) -> None:
+    """The worker's lease is lost while job 1 is early. That claim is void, so the job runs only once, as its second
+    attempt.
+    """
     harness.mail.put_many(range(2))
     harness.start(backoff=0)
     harness.wait_until_taken(2)
@@ -233,6 +260,7 @@ def test_an_early_job_of_a_lost_lease_is_not_started(harness: WorkerHarness) -> 
 def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Job 1 waits for its slot for longer than its timeout of 100 s. It must still run as its first attempt."""
     monkeypatch.setattr(attempt, "LINGER_SECONDS", 0)
     harness.mail.put_many(range(2))
     harness.start(visibility_timeout=100)
@@ -248,6 +276,9 @@ def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
 
 
 def test_with_a_single_attempt_nothing_is_claimed_early(harness: WorkerHarness) -> None:
+    """An early claim that is lost in an outage counts as an attempt, so such a job could be dead without ever having
+    run.
+    """
     harness.mail.put_many(range(2))
     harness.start(max_attempts=1)
     harness.wait_until_taken(1)

@@ -1,4 +1,10 @@
-"""`run()` ends a worker whose handlers are all past their visibility timeout, whether or not they were cancelled."""
+"""`run()` ends a worker whose handlers are all past their visibility timeout, whether or not they were cancelled.
+
+A worker with one slot replaces one stuck handler, and can take no more jobs once two are stuck. The `hanging` fixture
+is a handler that blocks until it is released, and `hanging.next_job()` waits for its next call. `job.extend(n)` makes a
+job time out in n seconds. `join_worker()` waits for `run()`, and raises its error. `WAITS` is part of the message that
+a worker logs when it waits for a stuck handler.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +52,9 @@ def hanging(client: coord.Client) -> Iterator[Hanging]:
 
 
 def test_run_raises_when_the_timeout_of_a_cancelled_handler_passes(client: coord.Client, hanging: Hanging) -> None:
+    """The first handler times out immediately. The second is cancelled, and the worker ends when its timeout of 1 s
+    passes.
+    """
     mail = client.queue("mail", visibility_timeout=HOUR, max_attempts=1)
     mail.put_many(range(2))
     join_worker = in_thread(mail.consume(hanging).run)
@@ -62,6 +71,7 @@ def test_run_raises_when_the_timeout_of_a_cancelled_handler_passes(client: coord
 def test_a_worker_that_raises_immediately_does_not_log_that_it_waits(
     client: coord.Client, hanging: Hanging, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Both handlers time out immediately, so there is nothing to wait for."""
     mail = client.queue("mail", visibility_timeout=HOUR, max_attempts=1)
     mail.put_many(range(2))
     join_worker = in_thread(mail.consume(hanging).run)
@@ -77,6 +87,7 @@ def test_a_worker_that_raises_immediately_does_not_log_that_it_waits(
 def test_without_a_timeout_cancellations_do_not_end_a_worker(
     client: coord.Client, hanging: Hanging, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Both handlers are stuck after cancellations. The worker waits, and takes the last job once they have returned."""
     mail = client.queue("mail")
     *_, last = mail.put_many(range(3))
     join_worker = in_thread(mail.consume(hanging).run)
