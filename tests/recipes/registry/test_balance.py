@@ -1,4 +1,10 @@
-"""Each load-balancing policy, with many instances and calls."""
+"""Each load-balancing policy, with many instances and calls.
+
+`make_instances(*weights)` returns one instance for each weight, with the IDs "i0000", "i0001" and so on.
+`balance(name)` is a policy with a seeded random generator. Its `choose` takes the instances, the key for "sticky", and
+the calls in progress on each instance. `shares` returns the fraction of many calls that each instance gets, and
+`owners` the instance that "sticky" chooses for each of 200 keys.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +53,7 @@ def test_round_robin_chooses_each_instance_in_turn(count: int, seed: int) -> Non
 
 @given(WEIGHTS, st.integers(0, 99))
 def test_round_robin_gives_each_instance_its_weight_in_every_round(weights: list[int], seed: int) -> None:
+    """A round has as many calls as the weights add up to."""
     instances = make_instances(*weights)
     policy = balance("round_robin", seed=seed)
     for _ in range(3):
@@ -55,6 +62,7 @@ def test_round_robin_gives_each_instance_its_weight_in_every_round(weights: list
 
 
 def test_round_robin_spreads_the_turns_of_an_instance() -> None:
+    """An instance with the weight 50 must not get its 50 calls in one burst."""
     instances = make_instances(50, 50, 1)
     policy = balance("round_robin")
 
@@ -65,6 +73,9 @@ def test_round_robin_spreads_the_turns_of_an_instance() -> None:
 
 
 def test_round_robin_starts_at_a_random_instance() -> None:
+    """Otherwise all clients would send their first call to the same instance. Among 200 seeds, each of the ten comes
+    first.
+    """
     instances = make_instances(*[1] * 10)
     firsts = Counter(balance("round_robin", seed=seed).choose(instances, None, {}).id for seed in range(200))
     assert len(firsts) == 10
@@ -94,6 +105,7 @@ def test_least_loaded_is_optimal(weights: list[int], data: Any) -> None:
     instances = make_instances(*weights)
     load = {instance.key: data.draw(st.integers(0, 9)) for instance in instances}
 
+    # The policy only takes the length of each instance's calls, so a range can stand in for them.
     chosen = balance("least_loaded").choose(instances, None, {key: range(calls) for key, calls in load.items()})
 
     # No instance would have less load per weight with one more call.
@@ -113,6 +125,7 @@ def owners(instances: Sequence[Instance], keys: int = 200) -> dict[int, str]:
 
 @given(WEIGHTS, st.integers(0, 7), st.randoms())
 def test_sticky_only_moves_the_keys_of_a_lost_instance(weights: list[int], which: int, rng: random.Random) -> None:
+    """One instance is removed, and the others are shuffled. Their keys must stay where they were."""
     instances = make_instances(*weights, 1)
     lost = instances[which % len(instances)]
     rest = [instance for instance in instances if instance is not lost]
@@ -126,6 +139,7 @@ def test_sticky_only_moves_the_keys_of_a_lost_instance(weights: list[int], which
 
 
 def test_sticky_only_moves_keys_to_a_heavier_instance() -> None:
+    """The weight of "i0001" rises from 1 to 3. It gains keys, and no key moves between the other two."""
     before = owners(make_instances(1, 1, 1))
     after = owners(make_instances(1, 3, 1))
     moved = {after[key] for key in before if before[key] != after[key]}
@@ -133,6 +147,7 @@ def test_sticky_only_moves_keys_to_a_heavier_instance() -> None:
 
 
 def test_sticky_does_not_depend_on_earlier_picks() -> None:
+    """A policy that has been used with other instances must choose as a new one does, which is what `owners` uses."""
     instances = make_instances(1, 2, 3, 4)
     policy = balance("sticky")
     for part in (instances[:3], instances[1:]):
@@ -140,12 +155,15 @@ def test_sticky_does_not_depend_on_earlier_picks() -> None:
 
 
 def test_sticky_is_the_same_in_every_process() -> None:
-    """The assignment must stay the same across coord versions."""
+    """The assignment is pinned, because processes with different versions of coord must send a key to the same
+    instance.
+    """
     found = owners(make_instances(*[1] * 5))
     assert [found[key] for key in range(8)] == ["i0002", "i0001", "i0004", "i0002", "i0002", "i0003", "i0001", "i0004"]
 
 
 def test_weights_too_large_for_a_float() -> None:
+    """Anyone can store such a weight. No policy may raise `OverflowError`, and each chooses the heavy instance."""
     instances = make_instances(1, 10**400)
     for name in ("round_robin", "weighted", "least_loaded", "sticky"):
         assert balance(name).choose(instances, b"k", {}) is instances[1]

@@ -1,4 +1,9 @@
-"""Processes that register the same ID."""
+"""Processes that register the same ID.
+
+`register(client, port)` registers "127.0.0.1:<port>" with the ID "one", so all registrations write the same key.
+`run_for` advances a simulated clock, while the given clients renew their leases and check their keys. `warned_ids` has
+one entry for each logged warning that another process uses the ID.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ def warned_ids(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCaptureFixture) -> None:
+    """Three live processes register the same ID with the ports 1, 2 and 3. After 12 s, each has noticed the others."""
     sandbox = Sandbox()
     clients = [sandbox.client() for _ in range(3)]
     *_, last = [register(client, port) for port, client in enumerate(clients, 1)]
@@ -54,6 +60,9 @@ def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCap
 
 
 def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    """The first process stops renewing its lease, and its key is still there when the second registers. That is no
+    conflict.
+    """
     sandbox = Sandbox()
     dead = sandbox.client()
     restarted = sandbox.client()
@@ -69,6 +78,7 @@ def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pyte
 
 
 def test_a_worker_that_hands_over_to_its_successor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    """Two workers of one web server share an address and an ID on purpose, and overlap for 7 s during a reload."""
     sandbox = Sandbox()
     old = sandbox.client()
     new = sandbox.client()

@@ -1,4 +1,9 @@
-"""Ejection of instances after failed calls."""
+"""Ejection of instances after failed calls.
+
+An ejected instance is skipped for a while. The first ejection lasts `first` seconds, and each further one twice as
+long, up to `longest`. At most half of the instances are ejected. Times are plain seconds: `failed(key, now)` reports a
+failed call, `ejected(instances, now)` returns those to skip, and `next_end(now)` says when the next ejection ends.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ def test_each_ejection_is_longer_up_to_a_limit() -> None:
 
 
 def test_failures_during_an_ejection_do_not_count() -> None:
+    """The later failures are of calls that were already under way. The ejection still ends 5 s after the first."""
     ejections = Ejections(first=5)
     for now in (0.0, 1.0, 4.9):
         ejections.failed(b"a", now)
@@ -37,6 +43,7 @@ def test_failures_during_an_ejection_do_not_count() -> None:
 
 
 def test_ejections_are_forgotten_after_a_while() -> None:
+    """An instance starts afresh if no call fails for twice the length of its last ejection: here 10 s after its end."""
     late = Ejections(first=5)
     soon = Ejections(first=5)
 
@@ -58,6 +65,7 @@ def test_the_only_instance_is_never_ejected() -> None:
 
 
 def test_the_longest_ejections_are_kept_if_all_fail() -> None:
+    """The four instances fail a second apart. Only two may be ejected, and those of "c" and "d" end last."""
     ejections = Ejections(first=5)
     for number, key in enumerate(INSTANCES):
         ejections.failed(key, number)
@@ -69,6 +77,9 @@ def test_the_longest_ejections_are_kept_if_all_fail() -> None:
     st.lists(st.tuples(st.sampled_from(INSTANCES), st.floats(0, 30)), max_size=40), st.sets(st.sampled_from(INSTANCES))
 )
 def test_at_most_half_are_ejected_and_never_forever(failures: list[tuple[bytes, float]], present: set[bytes]) -> None:
+    """Each failure is an instance and the seconds since the previous one. `present` are the instances that are
+    registered.
+    """
     ejections = Ejections(first=5, longest=60)
     now = 0.0
 

@@ -1,4 +1,9 @@
-"""The stored format of instances."""
+"""The stored format of instances.
+
+An instance is stored as JSON at "coord/services/<service>/<id>", with the name of the service percent-encoded.
+`new_instance(service, address, ...)` validates the fields, and `parse_instance` returns None for a key that is not an
+instance. `INSTANCE` is a valid one, with the service "s" and the ID "a".
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,9 @@ INSTANCE = new_instance("s", "a:1", id="a")
     ],
 )
 def test_encoding_round_trip(instance: Instance) -> None:
+    """Unusual characters survive in every field. The parsed instance also has the revision of its key, 7, and can be
+    pickled.
+    """
     found = parse_instance(KeyValue(instance.key, instance._encode(), create_revision=7))
     assert found is not None
     assert found == Instance(
@@ -42,6 +50,9 @@ def test_stored_format() -> None:
 
 
 def test_no_service_prefix_contains_another() -> None:
+    """Otherwise reading the service "a" would also return the instances of "a/b" or "ab". The empty name covers all
+    services.
+    """
     names = ["a", "a/", "a/b", "a%2Fb", "ab", "a b", "a.b"]
     prefixes = [service_prefix(name) for name in names]
     for mine in prefixes:
@@ -54,6 +65,7 @@ def test_no_service_prefix_contains_another() -> None:
     [{"service": ""}, {"address": 80}, {"address": "\udc80"}, {"weight": -1}, {"metadata": {"a": 1}}, {"id": "a/b"}],
 )
 def test_invalid_fields(field: dict[str, Any]) -> None:
+    """Each case replaces one valid field. The odd address is a lone surrogate, which cannot be encoded as UTF-8."""
     with pytest.raises(UsageError):
         new_instance(**{"service": "s", "address": "x", **field})
 
@@ -99,9 +111,11 @@ def test_metadata_is_copied() -> None:
     ],
 )
 def test_invalid_values_are_no_instances(key: bytes, value: bytes) -> None:
+    """The first ten cases have a valid value at a malformed key, and the others the reverse. None of them may raise."""
     assert parse_instance(KeyValue(key, value)) is None
 
 
 def test_missing_and_unknown_fields_are_accepted() -> None:
+    """Only the address is required, and a later version of coord may add fields such as "since"."""
     found = parse_instance(KeyValue(INSTANCE.key, b'{"address":"x","since":"2031"}'))
     assert found == Instance("s", "a", "x")

@@ -1,4 +1,12 @@
-"""Third-party layouts: Go's naming/endpoints, Traefik and CoreDNS."""
+"""Third-party layouts: Go's naming/endpoints, Traefik and CoreDNS.
+
+A *layout* is the format of an instance's key and value. In Go's, the key is "<service>/<id>", the ID defaults to the
+address, and the value has only an address and metadata. It has no state, so an unhealthy instance is not stored at all.
+`go_instance` makes an instance of "orders" at "a:1", and `parsed` reads a value, or returns None if it is invalid.
+
+In the tests of registrations, `client.stored` lists the stored addresses, and `settle` waits until the latest change is
+stored. Health checks never run, so a registration with a `Check` is unhealthy until the test calls `_set_healthy`.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +61,14 @@ def test_the_stored_value_equals_gos() -> None:
     ],
 )
 def test_metadata_of_any_type(metadata: Any, shown: dict[str, str]) -> None:
+    """Go allows any JSON as metadata, but coord's is a dict of strings. Other values are shown as their JSON text."""
     found = parsed(json.dumps({"Op": 0, "Addr": "a:1", "Metadata": metadata}))
     assert found is not None
     assert found.metadata == shown
 
 
 def test_a_value_of_another_version() -> None:
+    """Only "Addr" is required, and unknown fields are ignored."""
     found = parsed('{"Addr":"a:1","ServerName":"x"}')
     assert found is not None
     assert found.address == "a:1"
@@ -82,12 +92,18 @@ def test_a_value_of_another_version() -> None:
     ],
 )
 def test_invalid_endpoints(value: bytes) -> None:
+    """The values are malformed, lack a usable address, or have "Op":1, which in Go means a deletion."""
     assert parsed(value) is None
+
+    # A valid value is also ignored if the ID in its key is empty or not UTF-8.
     assert parsed(b'{"Addr":"a:1"}', b"orders/") is None
     assert parsed(b'{"Addr":"a:1"}', b"orders/\xff") is None
 
 
 def test_a_key_may_belong_to_a_longer_service_name() -> None:
+    """Go's layout does not escape slashes, so "a/b/c" is both the instance "b/c" of "a" and the
+    instance "c" of "a/b".
+    """
     item = KeyValue(b"a/b/c", b'{"Addr":"x"}', 1, 1, 1, 0)
     found = [parse_instance(item, service, "go") for service in ("a", "a/b")]
     assert [(instance.service, instance.id, instance.key) for instance in found if instance] == [
@@ -98,6 +114,7 @@ def test_a_key_may_belong_to_a_longer_service_name() -> None:
 
 @pytest.mark.parametrize("fields", [{"weight": 2}, {"weight": 0}, {"zone": "a"}, {"id": 7}, {"id": "\udc80"}])
 def test_fields_that_the_layout_cannot_store(fields: Any) -> None:
+    """Go's layout has no weight and no zone, and an ID must be a str that can be encoded as UTF-8."""
     with pytest.raises(UsageError):
         go_instance(**fields)
 
@@ -106,6 +123,9 @@ def test_fields_that_the_layout_cannot_store(fields: Any) -> None:
     ("service", "layout"), [("", "go"), ("coord/x", "go"), ("\udc80", "go"), ("s", "java"), ("s", None)]
 )
 def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
+    """In Go's layout, the name is the key's prefix, so it cannot be empty or below "coord/". The last two layouts do
+    not exist.
+    """
     with pytest.raises(UsageError):
         service_prefix(service, layout)
     with pytest.raises(UsageError):
@@ -137,6 +157,8 @@ def test_what_traefik_and_coredns_read(layout: Any, name: str, address: str, key
     [{"metadata": {"a": "b"}}, {"weight": 2}, {"zone": "a"}, {"id": "A"}, {"service": "a/b"}, {"service": "Orders"}],
 )
 def test_fields_that_traefik_and_coredns_cannot_read_are_refused(layout: Any, fields: Any) -> None:
+    """These layouts have no metadata, weight or zone, and their names cannot contain capitals or slashes."""
+    # Without such a field, the same arguments are accepted, and each instance gets an ID of its own.
     assert new_instance("orders", "a:1", layout=layout).id != new_instance("orders", "a:1", layout=layout).id
     with pytest.raises(UsageError):
         new_instance(**{"service": "orders", "address": "a:1", "layout": layout, **fields})
@@ -150,6 +172,7 @@ def test_coredns_needs_a_port(address: str) -> None:
 
 @pytest.mark.parametrize("key", ["/skydns/internal/coord/orders/a/b", "/skydns/internal/coord/orders/"])
 def test_other_keys_below_a_service(key: str) -> None:
+    """The value is valid, but an instance's key has exactly one segment after the service's name."""
     assert parse_instance(KeyValue(key.encode(), b'{"host":"a","port":1}', 1, 1, 1, 0), "orders", "skydns") is None
 
 
@@ -178,6 +201,9 @@ class Client(DirectBackend):
 
 
 def test_closing_stores_no_leaving_state() -> None:
+    """coord's own layout marks an instance as leaving before it is deleted. `seen` collects every value that is written
+    here.
+    """
     client = Client()
     seen: list[bytes] = []
     client.sandbox.server.listeners.append(lambda _, events: seen.extend(event.item.value for event in events))
@@ -217,6 +243,7 @@ def test_an_unhealthy_instance_is_not_stored() -> None:
     registration._set_healthy(True)
     assert client.stored == ["b:1"]
 
+    # A check that passes after the registration was closed must not store it again.
     registration.close()
     registration._set_healthy(True)
     assert client.stored == []
@@ -225,7 +252,9 @@ def test_an_unhealthy_instance_is_not_stored() -> None:
 
 
 def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
-    """The awaited declaration is withdrawn although nothing was closed."""
+    """Becoming unhealthy withdraws the key that `settle` is waiting for. It must then return, instead of raising
+    `ClosedError` as it does when `close` withdraws the key. `client.while_waiting` holds what happens during the wait.
+    """
     client = Client()
     registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
 
@@ -243,6 +272,9 @@ def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
 
 
 def test_an_id_that_was_registered_again_meanwhile(caplog: pytest.LogCaptureFixture) -> None:
+    """The first registration cannot store its key when it becomes healthy, and logs that. Closing it must spare the
+    other's key.
+    """
     client = Client()
     registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
 

@@ -1,4 +1,10 @@
-"""Panic mode: instances that vanish together with most of the others are retained, unless they were closed."""
+"""Panic mode: instances that vanish together with most of the others are retained, unless they were closed.
+
+`Service(n)` feeds events to the state behind a view, starting with the instances "i0", "i1" and so on. Panic mode
+starts when more than half of them, and at least three, vanish within 15 s. They are then *retained*, which means that
+they can still be picked, for 60 s. `vanish` deletes instances as an expired lease does, `close` first marks them as
+leaving, `join` registers one, and `now` is the clock.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +92,9 @@ def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) ->
 
 
 def test_instances_that_come_back_are_not_retained() -> None:
+    """All five vanish. One that registers again is no longer retained, and a new one, "i7", counts towards the recovery
+    too.
+    """
     service = Service(5)
     service.vanish(0, 1, 2, 3, 4)
     service.join(0)
@@ -101,6 +110,7 @@ def test_closed_instances_are_never_retained() -> None:
     service.close(0, 1, 2, 3, 4)
     assert service.retained == []
 
+    # Nor is an instance retained that closes during panic mode, or that comes back only to leave.
     other = Service(6)
     other.vanish(0, 1, 2, 3)
     other.close(4)
@@ -128,6 +138,7 @@ def test_a_minimum_number_must_vanish() -> None:
 
 
 def test_an_empty_read_starts_panic_mode() -> None:
+    """The view reads the service again, at revision 99, and finds nothing. That counts like four deletions."""
     service = Service(4)
     service.mirror.replace([], 99)
     assert len(service.retained) == 4
@@ -136,6 +147,7 @@ def test_an_empty_read_starts_panic_mode() -> None:
 
 @pytest.mark.parametrize("threshold", [1, 1.5, -1, True, "half", None])
 def test_invalid_thresholds(threshold: Any) -> None:
+    """The threshold is a fraction of the instances: a number from 0 up to, but not including, 1."""
     with pytest.raises(UsageError, match="panic_threshold must be"):
         PanicMode(threshold)
 
@@ -147,6 +159,7 @@ def test_threshold_zero_disables_it() -> None:
 
 
 def test_closing_stores_a_leaving_state_before_the_deletion() -> None:
+    """This is how a view tells an orderly exit from an expired lease. `reported` collects every event of the store."""
     sandbox = Sandbox()
     client = client_of(sandbox)
     reported: list[tuple[EventKind, bytes]] = []

@@ -1,4 +1,10 @@
-"""Registrations whose password or permission the server refuses."""
+"""Registrations whose password or permission the server refuses.
+
+The server has a user "shop" with the password "secret" and no permissions. `root` is the administrator's client, and
+`connect(root, password)` connects as "shop". `serving` registers in the background, and retries after a refusal.
+Meanwhile the error is listed in `client.failures`, whose types `failures(client)` returns. The `pauses` fixture records
+the pauses between the attempts, and skips them.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +66,9 @@ def failures(client: coord.Client) -> list[type[BaseException]]:
 
 @pytest.mark.usefixtures("pauses")
 def test_serving_registers_once_it_is_accepted(root: coord.Client) -> None:
+    """The client starts with a password that is not valid yet. The administrator first sets it, and then grants the
+    permission.
+    """
     with connect(root, "new") as client, client.serving("orders", ADDRESS, drain=0):
         until(lambda: failures(client) == [AuthenticationFailed], "the login is refused")
 
@@ -74,6 +83,7 @@ def test_serving_registers_once_it_is_accepted(root: coord.Client) -> None:
 def test_a_refusal_is_listed_between_attempts_until_serving_is_closed(
     root: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The pause after the first refusal never ends, so no attempt is in progress when the failures are read."""
     pausing = threading.Event()
 
     def pause_forever(_: float) -> float:
@@ -92,6 +102,7 @@ def test_a_refusal_is_listed_between_attempts_until_serving_is_closed(
 def test_the_pauses_grow_to_a_minute_and_the_refusal_is_logged_once(
     root: coord.Client, pauses: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The password is right, but the user has no permissions, so every attempt is refused."""
     with connect(root, "secret") as client, client.serving("orders", ADDRESS, drain=0):
         until(lambda: len(pauses) >= 8, "it is refused eight times")
 
@@ -102,6 +113,9 @@ def test_the_pauses_grow_to_a_minute_and_the_refusal_is_logged_once(
 def test_a_refusal_is_forgotten_when_another_worker_has_registered(
     root: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Two workers serve the same address, and only one has to register it. The first has a wrong password, so the
+    second takes over, after which the first has no failure to report.
+    """
     monkeypatch.setattr(serving, "SUCCESSOR_SECONDS", 0.2)
     with connect(root, "wrong") as client, ExitStack() as stack:
         stack.enter_context(client.serving("orders", ADDRESS, drain=0))
@@ -138,5 +152,6 @@ def test_a_refusal_is_kept_while_the_other_worker_has_stored_nothing(
 
 
 def test_register_raises_the_refusal(root: coord.Client) -> None:
+    """Unlike `serving`, `register` does not retry in the background."""
     with connect(root, "wrong") as client, pytest.raises(AuthenticationFailed):
         client.register("orders", ADDRESS).open()

@@ -1,4 +1,9 @@
-"""What a view shows when instances exit or restart, and when the store loses its data."""
+"""What a view shows when instances exit or restart, and when the store loses its data.
+
+`Sandbox` is an in-process server with a simulated clock. `store(sandbox, id, address)` writes an instance of the
+service "s" directly, and `register` does so through a new client. Views have no thread here: `picked_ids(view)` first
+delivers the pending events, and then returns the IDs that ten picks yield.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,10 @@ def picked_ids(view: View) -> set[str]:
 
 
 def test_the_newest_registration_decides_for_its_address() -> None:
+    """A process has restarted at the same address, and its old key has not expired yet. Only the new process is
+    listening there, so the old instance must not be picked, even by the view `tagged`, whose filter matches only the
+    old one.
+    """
     sandbox = Sandbox()
     store(sandbox, "old", "a:1", metadata={"v": "1"})
     with View(Client(sandbox), "s") as view, View(Client(sandbox), "s", tags={"v": "1"}) as tagged:
@@ -44,11 +53,15 @@ def test_the_newest_registration_decides_for_its_address() -> None:
         assert picked_ids(view) == {"new"}
         assert picked_ids(tagged) == set()
 
+        # The old one counts again once the new one leaves.
         store(sandbox, "new", "a:1", state=LEAVING)
         assert picked_ids(view) == picked_ids(tagged) == {"old"}
 
 
 def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
+    """In panic mode, a view keeps picking instances that have all vanished together. It must not do so for "a", whose
+    address now belongs to an unhealthy instance.
+    """
     sandbox = Sandbox()
     for name in "abc":
         store(sandbox, name, f"{name}:1")
@@ -62,6 +75,9 @@ def test_panic_mode_is_off_by_default_and_spares_a_reused_address() -> None:
 
 
 def test_instances_whose_clients_shut_down_have_deregistered() -> None:
+    """Three instances that merely vanished would start panic mode, and still be picked. These must count as having
+    left.
+    """
     sandbox = Sandbox()
     registrations = [register(sandbox, f"{name}:1") for name in "abc"]
     with View(Client(sandbox), "s", panic_threshold=0.5) as view:
@@ -76,6 +92,7 @@ def test_instances_whose_clients_shut_down_have_deregistered() -> None:
 
 
 def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
+    """After a reset of the cluster, the instances are probably alive, and need up to their TTL to register again."""
     sandbox = Sandbox()
     for name, ttl in (("a", 10), ("b", 10), ("c", 10), ("d", 30)):
         registration_of(Client(sandbox, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
@@ -103,6 +120,7 @@ def test_defaults_fit_the_other_arguments() -> None:
     sandbox = Sandbox()
 
     # The default check timeout fits into a short period.
+    # It would raise if the usual 5 s applied, because a timeout must not exceed the period.
     Registration(Client(sandbox), "s", "a:1", check=bool, check_every=2).close()
 
     store(sandbox, "near", "a:1", zone="z")

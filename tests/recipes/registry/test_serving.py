@@ -1,4 +1,14 @@
-"""The address at which a server is registered, and process shutdown."""
+"""The address at which a server is registered, and process shutdown.
+
+`serving` registers a server in the background, once the process listens. `listen_on` fakes the process's listening
+sockets, and the `port` fixture makes it appear to listen on 0.0.0.0:8080, on a host with the address 10.0.0.7.
+`served_address` returns the address of the socket, or None while there is none, and `reachable_address` turns that into
+the one to register.
+
+Two `serving` blocks with the same address stand for two workers of one web server. Only one registers it, and the other
+takes over when the first closes. `Check` is a health check that blocks until the test puts a result into `results`.
+`drain=0` skips the wait for clients when an instance leaves.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +58,9 @@ def port(monkeypatch):
     ],
 )
 def test_the_address(port, monkeypatch, given, environment, address):
+    """The given address comes first, then COORD_ADVERTISE, then POD_IP. A host or port that is still missing is
+    detected.
+    """
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.setenv(name, environment.get(name, ""))
 
@@ -57,6 +70,7 @@ def test_the_address(port, monkeypatch, given, environment, address):
 
 
 def test_a_named_port_is_awaited_and_gives_the_host(monkeypatch):
+    """At first only another port is open. Once port 80 is, its host is used, preferring one that is not loopback."""
     listen_on(monkeypatch, ("0.0.0.0", 9464))
     assert listening.served_address(":80") is None
 
@@ -76,6 +90,9 @@ def test_a_named_port_is_awaited_and_gives_the_host(monkeypatch):
     ],
 )
 def test_a_detected_loopback_address_is_reported_if_the_registry_is_remote(caplog, given, endpoint, warns):
+    """The server listens only on loopback, so clients on other hosts cannot reach it. There is no warning if the caller
+    has chosen that host, or if coord's server (`endpoint`) is on this host too.
+    """
     assert listening.reachable_address("127.0.0.1:80", given, [endpoint]) == "127.0.0.1:80"
     assert ("COORD_ADVERTISE" in caplog.text) is warns
 
@@ -88,6 +105,9 @@ def test_a_process_with_several_ports_must_name_one(monkeypatch):
 
 
 def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, caplog, coord_client):
+    """The first port to open may be the wrong one, such as that for metrics. A registration that names its port is
+    unaffected.
+    """
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
     listen_on(monkeypatch, ("127.0.0.1", 9464))
@@ -102,6 +122,9 @@ def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, 
 
 
 def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(port):
+    """Workers with the same address normally leave the registration to one of them. These six must not be taken for
+    such workers: `until` fails unless each of them registers.
+    """
     with (
         coord.connect("memory://") as one,
         coord.connect(one.endpoints[0], namespace="/other/") as other_namespace,
@@ -117,6 +140,9 @@ def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(por
 
 
 def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(port, monkeypatch):
+    """Under gunicorn, an exiting worker rewrites the key to leave it in place for its successor. Here the successor has
+    already registered, so the old worker must not touch the key.
+    """
     monkeypatch.setattr(listening.GunicornMaster, "listening", True)
     with coord.connect("memory://") as one, coord.connect([one.endpoints[0], "127.0.0.1:1"]) as other:
         old = one.serving("orders", "127.0.0.1:80", ttl=600).open()
@@ -133,6 +159,7 @@ def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(
 
 
 def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coord_client):
+    """The time allowed for starting is 0, so each of the four lookups that miss port 80 is late."""
     # The process listens on port 81 for the first four lookups, and then on port 80.
     ports = iter([81] * 4)
     monkeypatch.setattr(system, "listeners", lambda: [system.Listener(("127.0.0.1", next(ports, 80)), False, "")])
@@ -149,6 +176,7 @@ def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
 
+    # Hide the sockets that the process had before this test.
     all_sockets = system.listeners
     unrelated = system.listeners()
     monkeypatch.setattr(
@@ -165,6 +193,9 @@ def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
 
 @pytest.mark.linux
 def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_client):
+    """A web server closes its port on SIGTERM. Its handler, `stop_server`, must therefore run only after the instance
+    is deregistered and clients have had 0.2 s to notice. It records the instances that it finds.
+    """
     ended = threading.Event()
     found: list[object] = []
 
@@ -208,6 +239,10 @@ class Check:
 
 @pytest.mark.parametrize("layout", ["coord", "go"])
 def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port, monkeypatch, layout):
+    """A new registration is normally unhealthy until its first check passes. A worker that takes over a healthy
+    instance must keep it healthy while that check runs, even if it is slow to read the stored state.
+    """
+
     async def inherit_slowly(self, backend):
         await backend.sleep(until=backend.now() + 0.5)  # as if it had to connect and log in
 
@@ -243,6 +278,9 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
 
 
 def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_available(port):
+    """The second worker's check has no result yet when it rewrites the key, which then has its lease instead of the
+    first's.
+    """
     first = Check()
     second = Check()
     options: dict[str, Any] = {"drain": 0, "check_every": 60, "check_timeout": 60}
@@ -266,6 +304,9 @@ def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_availab
 
 
 def test_a_timeout_does_not_end_the_attempts_to_register(port):
+    """The server is cut off for longer than the first attempt to register may take. That must not be recorded as a
+    failure.
+    """
     with FaultyServer() as server, coord.connect(server.url) as client, ExitStack() as stack:
         with server.partition():
             stack.enter_context(client.serving("orders", "127.0.0.1:80", drain=0, timeout=0.1))
@@ -277,6 +318,7 @@ def test_a_timeout_does_not_end_the_attempts_to_register(port):
 
 
 def test_an_outage_before_the_first_write_does_not_prevent_closing(port: None) -> None:
+    """The server is cut off, so the registration waits for its first write. `close` must return during the outage."""
     with FaultyServer() as server, coord.connect(server.url) as client:
         serving = client.serving("orders", "127.0.0.1:80", drain=0)
         closing = threading.Thread(target=serving.close)
@@ -293,6 +335,9 @@ def test_an_outage_before_the_first_write_does_not_prevent_closing(port: None) -
 
 
 def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
+    """The new process finds a healthy key with its ID, but no worker has handed that over. Its own check has no result
+    yet.
+    """
     check = Check()
 
     with (

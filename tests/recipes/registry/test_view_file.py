@@ -1,4 +1,10 @@
-"""State files of views, in blocking code and asyncio. The test runs the background tasks step by step."""
+"""State files of views, in blocking code and asyncio. The test runs the background tasks step by step.
+
+A view with a `cache_file` saves its instances there, and starts from them if the server is unreachable.
+`write_cache_file` makes such a file with a server of its own, and `save(view)` writes it now. `client.failures =
+list(DOWN)` makes the next 30 requests fail, which outlasts the opening of a view. `register` adds an instance of "s"
+with a TTL of 10 s, and `catch_up` lets a view receive what has changed.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +78,7 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
 
 
 def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
+    """The file has an instance, and the server has none."""
     file = tmp_path / "s.json"
     write_cache_file(file, "a:1")
     with View(Client(Sandbox()), "s", cache_file=file) as view:
@@ -80,6 +87,7 @@ def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
 
 
 def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
+    """A denied permission (gRPC's code 7) is a mistake in the setup and not an outage, so the file must not hide it."""
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     write_cache_file(file, "a:1")
@@ -103,6 +111,9 @@ def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
 
 
 def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> None:
+    """All instances vanish together, so the view keeps picking them for a while. A process that restarts should find
+    them too.
+    """
     file = tmp_path / "s.json"
     sandbox = Sandbox()
     for address in ("a:1", "b:1", "c:1"):
@@ -129,12 +140,17 @@ def test_in_panic_mode_the_file_keeps_the_earlier_instances(tmp_path: Path) -> N
 
 
 def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> None:
+    """An instance joins, and the view is closed immediately.
+
+    The task that saves the file must write it before it ends.
+    """
     file = tmp_path / "s.json"
     sandbox = Sandbox()
     client = Client(sandbox)
     view = View(client, "s", cache_file=file)
 
     with view:
+        # The first background task follows the store, and the second saves the file. The test runs only the second.
         keep = client.handles[1]
         assert keep.name == "consume the instances of 's'"
         following: Any = view._following
@@ -173,6 +189,9 @@ FILE = {"format": 1, "of": {"service": "s", "layout": "coord", "tags": {}}, "rev
     ],
 )
 def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture, content: str | None) -> None:
+    """`FILE` is valid, and each case lacks or damages a part of it. With the server down too, the view cannot be
+    opened. A file that does not exist (None) is normal, and is the only case without a warning.
+    """
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     if content is not None:
@@ -187,6 +206,9 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def test_a_valid_file(tmp_path: Path) -> None:
+    """`FILE`, which the previous test damages, is accepted as it is: the view opens with no instances while the server
+    is down.
+    """
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     file.write_text(json.dumps(FILE))
@@ -199,6 +221,9 @@ def test_a_valid_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", [{"tags": {"v": "a:1"}}, {"layout": "go"}])
 def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> None:
+    """The file is of a view without tags and in the default layout. This view differs, so it cannot open without the
+    server.
+    """
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     write_cache_file(file, "a:1")
@@ -209,6 +234,7 @@ def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> No
 
 
 def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
+    """One view saves an instance whose key is not ASCII. Another reads it back while the server is down."""
     file = tmp_path / "s.json"
     sandbox = Sandbox()
     registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
