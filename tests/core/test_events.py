@@ -1,4 +1,9 @@
-"""The events that clients and recipes emit."""
+"""The events that clients and recipes emit.
+
+`seen` collects every event of the process during the test. `ownership(seen)` keeps those about holding something, as
+("acquired", kind, name), ("released", kind, name, outcome) and ("lost", kind, name, cause). Its first entry is usually
+the acquisition, which `[1:]` skips.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,7 @@ def ownership(seen: list[AnyEvent]) -> list[tuple[str, ...]]:
 
 
 def test_a_call_is_reported_with_its_error(client, seen):
+    """The second put is refused, because the lease 7 does not exist."""
     client.put("k", "v")
     with pytest.raises(coord.RequestRefused) as refused:
         client.put("k", "v", lease=7)
@@ -55,6 +61,7 @@ def test_a_call_is_reported_with_its_error(client, seen):
 
 
 def test_failed_attempts_are_reported(seen):
+    """Nothing listens on port 1, so the call is retried until its timeout. Only the last attempt ends the call."""
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client, pytest.raises(coord.Unavailable):
         client.get("k")
 
@@ -81,6 +88,10 @@ def test_ownership_is_reported(client, seen, kind: str, name: str, take: Callabl
 
 
 def test_the_wait_is_reported(client, seen):
+    """The first acquisition finds the lock free.
+
+    The second has to wait for its release, so it reports a longer time.
+    """
     first = client.lock("a").acquire()
 
     waiting = threading.Thread(target=lambda: client.lock("a").acquire().release())
@@ -99,10 +110,15 @@ def test_each_guard_of_a_reentrant_lock_is_reported(client, seen):
     with lock, lock:
         pass
     assert [len(summary) for summary in ownership(seen)] == [3, 3, 4, 4]  # two acquisitions, two releases
+
+    # Only the outer acquisition has to ask the server.
     assert [event.waited > 0 for event in seen if isinstance(event, Acquired)] == [True, False]
 
 
 def test_waiting_for_the_period_of_a_unique_job_is_not_an_acquisition(client, seen):
+    """The first block uses up the hour. The second waits for the next period and times out, so only the first is
+    reported.
+    """
     with client.unique("a", period="1h"):
         pass
     with pytest.raises(coord.WaitTimeout), client.unique("a", period="1h", on_conflict="wait", timeout=0.3):
@@ -117,6 +133,9 @@ def test_a_lock_whose_key_was_deleted_is_lost(client, seen):
 
 
 def test_a_lost_lease_is_reported_once(client, seen):
+    """Another client revokes the lease, which the holder takes for an expiry. The failed release must not add a second
+    event.
+    """
     held = client.lock("a", ttl=1).acquire()
 
     revoke_unnoticed(client, held.lease)
@@ -128,6 +147,7 @@ def test_a_lost_lease_is_reported_once(client, seen):
 
 
 def test_what_is_held_when_the_client_closes_is_reported(seen):
+    """The lock is reported as lost, and releasing it afterwards adds no event."""
     with coord.connect("memory://") as client:
         held = client.lock("a").acquire()
     assert ownership(seen)[1:] == [("lost", "lock", "a", "closed")]
@@ -136,12 +156,14 @@ def test_what_is_held_when_the_client_closes_is_reported(seen):
 
 
 def test_a_dropped_guard_is_reported(client, seen):
+    """The lock is entered but never left, and nothing refers to it. The client releases it in the background."""
     with pytest.warns(RuntimeWarning, match="abandoned"):
         client.lock("a").__enter__()
     until(lambda: ownership(seen)[1:] == [("released", "lock", "a", "dropped")], "the keeper deletes the key")
 
 
 def test_jobs_are_reported_with_their_outcome(client, seen):
+    """The same job is taken twice. The block that raises returns it to the queue, and the other one completes it."""
     jobs = client.queue("mail")
     jobs.put("x")
     with pytest.raises(ZeroDivisionError), jobs.take():
@@ -149,16 +171,19 @@ def test_jobs_are_reported_with_their_outcome(client, seen):
     with jobs.take():
         pass
 
+    # The last item is the queue's name for an acquisition, and the outcome for a release.
     assert [summary[-1] for summary in ownership(seen)] == ["mail", "returned", "mail", "done"]
 
 
 def test_shards_are_reported(client, seen):
+    """The only member of a partitioner owns both shards, and each is acquired and released on its own."""
     with client.partitioner("rows", 2) as mine:
         until(lambda: len(mine.owned) == 2, "both shards")
     assert sorted(summary[0] for summary in ownership(seen)) == ["acquired", "acquired", "released", "released"]
 
 
 def test_observers_report_the_leader(client, seen):
+    """`LeaderChanged` is emitted when an observer of the election sees the leader."""
     with client.election("a").lead() as leader:
         next(iter(client.election("a").observe()))
     assert [event for event in seen if isinstance(event, LeaderChanged)] == [LeaderChanged("a", leader.term)]
@@ -187,6 +212,7 @@ def test_a_failing_listener_does_not_affect_calls_or_other_listeners(client, see
 
 
 def test_a_listener_is_removed_once():
+    """The same function is added twice. Calling the first remover twice must not remove the second registration."""
     before = list(events.listeners)
     found: list[AnyEvent] = []
     first = coord.events.add_listener(found.append)
@@ -201,6 +227,7 @@ def test_a_listener_is_removed_once():
 
 
 def test_a_removed_listener_gets_no_more_events(client):
+    """The listener is removed while the lock is held, so it sees the acquisition but not the release."""
     found: list[AnyEvent] = []
     remove = coord.events.add_listener(found.append)
     with client.lock("a"):

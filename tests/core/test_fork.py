@@ -1,4 +1,10 @@
-"""Threads do not use the resolver while the process forks. Tests with real forks are in tests/e2e/client."""
+"""Threads do not use the resolver while the process forks. Tests with real forks are in tests/e2e/client.
+
+A child that is forked during another thread's DNS lookup can deadlock on the resolver's locks. Threads therefore
+enclose lookups in `block_forks` and `unblock_forks`, and are listed in `_blocking_threads` meanwhile. The tests call
+the hooks that run before and after a fork, without forking. `Caller` is a thread that sets `inside` once its lookup has
+begun, and ends it when `leave` is set.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +45,7 @@ class Caller:
 
 
 def test_a_fork_waits_for_look_ups_in_progress() -> None:
+    """The lookup ends after 0.05 s. The hook before the fork must not return earlier."""
     caller = Caller()
     assert caller.inside.wait(10)
 
@@ -51,6 +58,7 @@ def test_a_fork_waits_for_look_ups_in_progress() -> None:
 
 
 def test_a_fork_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lookup does not end, so the hook gives up after `BLOCK_SECONDS` and returns while it is still in progress."""
     monkeypatch.setattr(fork, "BLOCK_SECONDS", 0.01)
     caller = Caller()
     assert caller.inside.wait(10)
@@ -77,7 +85,10 @@ def test_look_ups_wait_for_a_fork_in_progress() -> None:
 
 
 def test_the_thread_that_forks_may_use_the_resolver() -> None:
-    """A fork hook or a destructor may do this, and would deadlock."""
+    """A fork hook or a destructor may look up a name in the thread that is forking.
+
+    It must not wait for its own fork.
+    """
     fork._before_fork()
     fork.block_forks()
     fork.unblock_forks()
@@ -85,7 +96,9 @@ def test_the_thread_that_forks_may_use_the_resolver() -> None:
 
 
 def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Several threads may use the client for the first time concurrently, and they check its generation."""
+    """A connection notices a fork by a new generation number, and `Core.reset` records that number. From then on, other
+    threads take the connection for their own, so the parent's pools must already be gone at that moment.
+    """
     connection = Connection(Settings((Endpoint("127.0.0.1:1"),)))
     parents_pool = connection._pool(Endpoint("127.0.0.1:1"))
     found: list[object] = []
@@ -96,6 +109,8 @@ def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.
         found.extend(connection._pools.values())
 
     monkeypatch.setattr(Core, "reset", reset_and_record)
+
+    # Pretend to be a child process. Any use of the connection now resets it.
     monkeypatch.setattr(fork, "_generation", fork.generation() + 1)
     connection.close()
 

@@ -17,6 +17,7 @@ from coord.server.run.embedded import EmbeddedServer
     ids=["blocking", "asyncio", "server"],
 )
 def test_the_error_names_the_remedy(create: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python is made to look like a free-threaded build. The error must name the variable that turns the GIL on."""
     monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
     with pytest.raises(coord.CoordError, match="PYTHON_GIL=1"):
         create()

@@ -1,4 +1,9 @@
-"""`coord.exit_on_sigterm`: SIGTERM unwinds all `with` blocks before the process exits."""
+"""`coord.exit_on_sigterm`: SIGTERM unwinds all `with` blocks before the process exits.
+
+Its handler raises `SystemExit` with the code 143, which is 128 plus the number of SIGTERM. It is installed only in
+place of the default handler, `SIG_DFL`, which the `sigterm` fixture sets before each test. The tests send the signal to
+their own process.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ pytestmark = pytest.mark.usefixtures("sigterm")
 
 
 def test_blocks_are_left_and_a_second_signal_is_ignored() -> None:
+    """The second signal arrives during the cleanup after the first, and must not cut it short."""
     left: list[str] = []
 
     def work() -> None:
@@ -35,6 +41,9 @@ def test_blocks_are_left_and_a_second_signal_is_ignored() -> None:
 
 
 def test_asyncio_run_waits_until_all_tasks_have_left_their_blocks() -> None:
+    """The signal arrives while two tasks wait forever. Both must finish a cleanup that awaits, before `asyncio.run`
+    exits.
+    """
     left: list[str] = []
 
     async def work(name: str) -> None:
@@ -67,6 +76,10 @@ def test_an_existing_handler_is_kept() -> None:
 
 
 def test_it_has_no_effect_in_other_threads() -> None:
+    """Python lets only the main thread install signal handlers.
+
+    Elsewhere, the call must do nothing instead of raising.
+    """
     thread = threading.Thread(target=coord.exit_on_sigterm)
     thread.start()
     thread.join()
@@ -89,6 +102,9 @@ def repeat(client: coord.Client, work: Callable[[], object]) -> None:
 
 @pytest.mark.parametrize("run", [lead, repeat])
 def test_long_running_decorators_install_the_handler(run: Callable[[coord.Client, Callable[[], object]], None]) -> None:
+    """`run` runs `work` as a leader or as a periodic job. If a handler is installed by then, `work` sends SIGTERM,
+    which must end `run` with `SystemExit` and release the job's key. Without a handler, the signal would kill pytest.
+    """
     calls = 0
 
     def work() -> None:
@@ -107,6 +123,8 @@ def test_long_running_decorators_install_the_handler(run: Callable[[coord.Client
 
 
 def test_long_running_asyncio_decorators_install_the_handler() -> None:
+    """The test installs no handler itself, so the signal only becomes `SystemExit` if `job.run()` has done so."""
+
     async def lead() -> None:
         async with coord.aio.connect("memory://") as client:
 

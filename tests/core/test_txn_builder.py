@@ -11,6 +11,9 @@ from coord.ops import Txn, exists, value
 
 
 def test_calls_are_combined_in_one_transaction() -> None:
+    """`when` adds conditions, and `otherwise` the operations for when they fail. All other calls add those for when
+    they hold.
+    """
     built = (
         TxnBuilder()
         .when(exists("a"))
@@ -43,12 +46,14 @@ def test_later_calls_do_not_change_a_built_transaction() -> None:
 
 @pytest.mark.parametrize("wrong", [True, None, "k", exists])
 def test_when_accepts_only_conditions(wrong: object) -> None:
+    """The last case is the function `exists` itself, which the caller has forgotten to call."""
     with pytest.raises(UsageError):
         TxnBuilder().when(wrong)  # type: ignore[arg-type]  # the point of the test
 
 
 @pytest.mark.parametrize("wrong", [None, "k", exists("a"), TxnBuilder()])
 def test_then_and_otherwise_accept_only_operations(wrong: object) -> None:
+    """A condition is not an operation, and neither is a builder, in contrast to its `op`."""
     for add in (TxnBuilder().then, TxnBuilder().otherwise):
         with pytest.raises(UsageError):
             add(wrong)  # type: ignore[arg-type]  # the point of the test

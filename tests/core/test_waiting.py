@@ -24,10 +24,15 @@ from tests.support.shortages import no_threads
 
 
 def test_single_sleeps_are_limited() -> None:
+    """`next_sleep` gets the seconds that are left, or None for no limit.
+
+    It returns a time between 0 and `MAX_SLEEP`.
+    """
     assert [next_sleep(left) for left in (None, 2 * MAX_SLEEP, 1.0, -1.0)] == [MAX_SLEEP, MAX_SLEEP, 1.0, 0.0]
 
 
 def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
+    """Posts are not counted: one wait consumes all of them."""
     box = Mailbox()
     for _ in range(1000):
         box.post()
@@ -35,6 +40,7 @@ def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
 
 
 async def test_async_mailbox_wait_returns_whether_there_was_a_post() -> None:
+    """Posts are not counted: the first wait consumes both, and the others time out."""
     box = AsyncMailbox()
     box.post()
     box.post()
@@ -42,6 +48,7 @@ async def test_async_mailbox_wait_returns_whether_there_was_a_post() -> None:
 
 
 async def test_acquire_lock_respects_its_time_limit() -> None:
+    """The first call takes the lock and keeps it, so the calls with limits of 0 s and 0.01 s give up."""
     lock = mutex()
     assert [acquire_lock(lock), acquire_lock(lock, 0), acquire_lock(lock, 0.01)] == [True, False, False]
 
@@ -55,6 +62,7 @@ async def test_acquire_lock_respects_its_time_limit() -> None:
 
 
 def test_join_respects_its_time_limit() -> None:
+    """`join` returns whether the thread has ended."""
     end = threading.Event()
     thread = threading.Thread(target=end.wait)
     thread.start()
@@ -65,6 +73,9 @@ def test_join_respects_its_time_limit() -> None:
 
 @pytest.mark.asyncio_timeout(20)
 async def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_without_limit() -> None:
+    """Between a release and the next owner's turn, an asyncio lock looks free, but acquiring it still blocks. The limit
+    of 0.01 s must apply then too, because `other` never releases the lock.
+    """
     lock = async_mutex()
     await lock.acquire()
     other = asyncio.create_task(lock.acquire())
@@ -78,6 +89,10 @@ async def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_w
 
 @pytest.mark.linux
 def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() -> None:
+    """A wait that a signal interrupts is resumed with the time that is left.
+
+    If none is left, it must not wait forever.
+    """
     box = Mailbox()
 
     # The handler runs from 0.05 s to 0.35 s, and the timeout expires in between. `rescue` ends a wait that hangs.
@@ -97,6 +112,10 @@ def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() ->
 
 @pytest.mark.linux
 def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled() -> None:
+    """Two calls are made while no thread can be started.
+
+    Then threads are available again, and one call is cancelled.
+    """
     calls: list[str] = []
 
     async def main() -> None:
