@@ -1,4 +1,8 @@
-"""`upgrade_once` in one process. tests/e2e/integrations/test_alembic.py runs competing processes."""
+"""`upgrade_once` in one process. tests/e2e/integrations/test_alembic.py runs competing processes.
+
+`coord_client` provides the server for its lock. `ENV` is an env.py that runs the migrations once for each
+tenant in a SQLite database, and records each tenant's version in a table with its name.
+"""
 
 import logging
 import sqlite3
@@ -23,6 +27,9 @@ with create_engine(context.config.attributes["url"], poolclass=NullPool).begin()
 
 
 def test_loggers_that_env_py_disables_are_enabled_again():
+    """The usual env.py calls `fileConfig`, which disables all existing loggers. Only those that were enabled are
+    restored.
+    """
     used = logging.getLogger("coord.test.used")
     unused = logging.getLogger("coord.test.unused")
     unused.disabled = True
@@ -34,6 +41,9 @@ def test_loggers_that_env_py_disables_are_enabled_again():
 
 @pytest.mark.parametrize("name", ["alembic.ini", "pyproject.toml"])
 def test_settings_are_read_from_pyproject_toml(name, tmp_path, coord_client):
+    """With this template, only pyproject.toml says where the migrations are. Whichever file is passed, env.py must be
+    found, which it proves by raising.
+    """
     ini = tmp_path / "alembic.ini"
     toml = tmp_path / "pyproject.toml"
     command.init(Config(ini, toml_file=toml), str(tmp_path / "migrations"), template="pyproject")
@@ -44,6 +54,9 @@ def test_settings_are_read_from_pyproject_toml(name, tmp_path, coord_client):
 
 
 def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client):
+    """Each letter is a tenant. Every round adds one, at the start, the end or the middle of a list that is otherwise up
+    to date.
+    """
     (tmp_path / "env.py").write_text(ENV)
     (tmp_path / "versions").mkdir()
     (tmp_path / "versions/one.py").write_text("revision, down_revision = 'one', None\ndef upgrade(): pass")
@@ -58,6 +71,10 @@ def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client)
 
 
 def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_client, caplog):
+    """During a rolling update, an old version finds the database at a revision that it does not know. It may start if
+    `upgrade_once` has recorded that this revision follows its own.
+    """
+
     def application_with(*revisions):
         """Return the configuration of an application that has these migrations."""
         folder = tmp_path / "".join(revisions)
@@ -76,9 +93,11 @@ def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_cl
     upgrade_once(old)
     assert "the database is at three, which is newer than this application" in caplog.text
 
+    # This version's latest migration is not among those that were applied.
     with pytest.raises(CommandError, match="three"):
         upgrade_once(application_with("one", "diverged"))
 
+    # Plain Alembic records nothing in coord, so nothing is known about this revision.
     command.upgrade(application_with("one", "two", "three", "unrecorded"), "head")
     with pytest.raises(CommandError, match="unrecorded"):
         upgrade_once(old)

@@ -37,6 +37,10 @@ async def let_the_loop_run() -> None:
 async def test_waiting_for_a_thread_does_not_spin(
     run: Callable[..., Awaitable[None]], also_by_asyncio: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A task holds a lock and waits for a thread when its AnyIO scope is cancelled. It must keep the lock until the
+    thread ends, without being woken in each of the loop's 100 iterations. If asyncio cancels the task as well, that
+    cancellation must not be swallowed by the scope.
+    """
     monkeypatch.setattr("coord.recipes.scheduling.every.exit_on_sigterm", lambda: None)
     started = threading.Event()
     finish = threading.Event()
@@ -69,6 +73,7 @@ async def test_waiting_for_a_thread_does_not_spin(
         finish.set()
         await asyncio.wait([task])
 
+        # A task that spins would have been cancelled dozens of times.
         assert cancellations < 5
         assert was_locked
         assert task.cancelled() == also_by_asyncio
@@ -77,7 +82,9 @@ async def test_waiting_for_a_thread_does_not_spin(
 
 
 async def test_closing_in_a_cancelled_scope_waits_for_a_running_job() -> None:
-    """Otherwise the client revokes the job's lease, and another process starts a run beside it."""
+    """The scope around the client is cancelled while a periodic job runs in a thread. Closing must wait for that
+    thread. Otherwise the client revokes the job's lease, and another process starts a run beside it.
+    """
     started = threading.Event()
     finish = threading.Event()
     lost: list[bool] = []

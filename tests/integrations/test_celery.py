@@ -1,4 +1,10 @@
-"""Celery's beat, with a broker and a server in this process."""
+"""Celery's beat, with a broker and a server in this process.
+
+Each scheduler stands for a beat process, and only the leader among them sends tasks. `tick()` is one step of beat's
+loop. It returns the seconds to sleep, which is 0 after it has sent a task. `RecordingScheduler` lists the tasks in
+`sent` instead of sending them, and has no such attribute before the first. Revoking all leases simulates the leader's
+death.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +30,9 @@ class RecordingScheduler(Scheduler):
 
 @pytest.mark.parametrize("utc", [True, False])
 def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
+    """Both beats are configured with a daily task that is overdue. The second must learn that the first has sent it,
+    also in a time zone other than UTC.
+    """
     app = Celery("shop", broker="memory://", set_as_current=False)
     yesterday = datetime.now(UTC) - timedelta(days=1, minutes=1)
     daily = {"task": "report", "schedule": crontab("0", "0"), "last_run_at": yesterday}
@@ -42,10 +51,16 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
         assert second.tick() > 0
         assert not hasattr(second, "sent")
         assert second.get_schedule()["daily"].last_run_at == first.get_schedule()["daily"].last_run_at
+
+        # Celery's own default task is still scheduled.
         assert second.get_schedule()["celery.backend_cleanup"]
 
 
 def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_client) -> None:
+    """During a rolling update, a beat without the task "new" leads in between. It must not erase when that task last
+    ran.
+    """
+
     def lead(*tasks: str) -> RecordingScheduler:
         """Start a beat with these tasks, in place of the current leader."""
         for lease in coord_client.lease.list():
@@ -66,6 +81,7 @@ def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_clie
 @pytest.mark.parametrize("error", [ClusterReset, SpaceExceeded])
 @pytest.mark.parametrize("request_name", ["create_key", "txn"])  # while it campaigns, and while it takes over
 def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:
+    """The first request of this kind fails. `tick` must not raise, and beat must go on to lead and send the task."""
     app = Celery("shop", broker="memory://", set_as_current=False)
     app.conf.update(beat_schedule={"often": {"task": "report", "schedule": 0.01}}, beat_max_loop_interval=0.1)
 

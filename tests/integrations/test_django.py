@@ -1,4 +1,7 @@
-"""Django system checks for the coord server, and command names."""
+"""Django system checks for the coord server, and command names.
+
+`check_server` is the system check, which returns a list of warnings. `coord_client` makes a running server the default.
+"""
 
 import pytest
 from django.conf import settings
@@ -18,6 +21,10 @@ def test_a_server_that_answers_is_right(coord_client):
 
 
 def test_startup_needs_no_server_but_deployment_does(monkeypatch):
+    """No endpoint is configured, and the local server is disabled.
+
+    The app must still load, and only the check warns.
+    """
     monkeypatch.setenv("COORD_LOCAL", "0")
     for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
@@ -27,11 +34,13 @@ def test_startup_needs_no_server_but_deployment_does(monkeypatch):
 
 
 def test_a_server_in_each_process_is_reported():
+    """ "memory://" gives each worker a server of its own, so their locks would not exclude each other."""
     with override_settings(COORD={"url": "memory://"}):
         assert [warning.id for warning in check_server(None)] == ["coord.W001"]
 
 
 def test_an_unresponsive_server_is_reported():
+    """Nothing listens on port 1."""
     with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, coord.use_as_default(client):
         assert [warning.id for warning in check_server(None)] == ["coord.W002"]
 
@@ -44,6 +53,9 @@ def test_an_unresponsive_server_is_reported():
     ],
 )
 def test_a_request_without_its_lock_is_refused(error, status):
+    """The middleware turns a view's error into a response: 409 if the lock is taken, and 503 if coord's server does not
+    respond. It leaves other errors to Django, by returning None.
+    """
     middleware = LockMiddleware(lambda _: None)
     request = RequestFactory().get("/")
     response = middleware.process_exception(request, error)
@@ -53,6 +65,10 @@ def test_a_request_without_its_lock_is_refused(error, status):
 
 
 def test_a_command_leads_the_election_of_its_name(coord_client, sigterm):
+    """The election is named after the app and the command, as found in the module's path. The options reach
+    `handle_leader`.
+    """
+
     class Command(LeaderCommand):
         __module__ = "shop.management.commands.remind"
 

@@ -1,4 +1,9 @@
-"""When a request's lock is released. The applications are called through ASGI to observe each message."""
+"""When a request's lock is released. The applications are called through ASGI to observe each message.
+
+`Coord()` connects to the server of `coord_client`, with which the tests look at the lock "report" from outside. An
+endpoint holds that lock through `Depends(coordinator.lock("report"))`. FastAPI runs plain `def` endpoints and iterators
+in threads, which a cancellation cannot stop.
+"""
 
 import asyncio
 import contextlib
@@ -30,6 +35,10 @@ async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda 
 
 @pytest.mark.parametrize("early", [False, True], ids=["to the end", "released early"])
 def test_the_lock_covers_the_body_background_tasks_and_dependencies(coord_client, early):
+    """Three things run after the endpoint has returned: the streamed body, a background task, and the code after
+    `yield` in a dependency. Each records whether the lock is still held. It must be, unless the endpoint has released
+    it.
+    """
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan)
     locked = {}
@@ -61,6 +70,9 @@ def test_the_lock_covers_the_body_background_tasks_and_dependencies(coord_client
 
 
 def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
+    """The test holds the lock in place of an earlier request. By default a request waits up to 5 s, instead of being
+    refused.
+    """
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan)
     app.get("/", dependencies=[Depends(coordinator.lock("report"))])(lambda: None)
@@ -74,6 +86,9 @@ def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
 
 @pytest.mark.parametrize("path", ["/endpoint", "/stream"])
 async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, path):
+    """The request is cancelled while its endpoint or its streamed body is working in a thread, and the application then
+    shuts down. The thread must still have the lock at its end, and nothing more may be sent to the client.
+    """
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan, dependencies=[Depends(coordinator.lock("report"))])
     started = threading.Event()
@@ -113,6 +128,9 @@ async def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_cl
 
 @pytest.mark.parametrize("library", ["asyncio", "anyio"])
 async def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_client, library):
+    """The application uses a lock elsewhere, so coord wraps all of its requests. For this endpoint that must be
+    invisible: the context variable that it sets reaches the caller, and each library's cancellation behaves as usual.
+    """
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan)
     coordinator.lock("elsewhere")
@@ -142,6 +160,9 @@ async def test_requests_without_a_lock_keep_their_context_and_cancellation(coord
 
 @pytest.mark.parametrize("when", ["endpoint", "body", "background"])
 async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_client, caplog, when):
+    """The lock is lost in the endpoint, while the body is streamed, or in a background task. The first gives a 500. The
+    second raises after the status 200 has been sent, and the third is only logged.
+    """
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan)
     sent: list[Any] = []
@@ -176,6 +197,9 @@ async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_cl
 
 
 def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client):
+    """A middleware of the mounted application cancels the request and responds with 504, while the endpoint's thread is
+    still running. The lock must be held until that thread ends.
+    """
     coordinator = Coord()
     app = FastAPI(lifespan=coordinator.lifespan)
     mounted = FastAPI()

@@ -9,6 +9,10 @@ from coord.integrations.flask import Coord
 
 @pytest.mark.parametrize("name", ["COORD_URL", "COORD_ENDPOINTS"])
 def test_the_config_selects_the_server(name):
+    """Either setting configures the default client.
+
+    Nothing has to listen at the address, because no request is sent.
+    """
     app = Flask("shop")
     app.config[name] = "http://127.0.0.1:1"
     Coord(app)

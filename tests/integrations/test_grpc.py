@@ -1,4 +1,10 @@
-"""Channels to a server in the same process. tests/e2e/integrations/test_grpc.py kills real servers."""
+"""Channels to a server in the same process. tests/e2e/integrations/test_grpc.py kills real servers.
+
+`channel("orders")` sends each call to a registered instance of that service. `serving(ready=...)` starts a server and
+yields its address. It offers the health check `CHECK`, which calls `ready` and responds with the bytes
+`SERVING`, or `NOT_SERVING` if that returns False. `status_of` makes a call, and returns its response or its error's
+code.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +47,10 @@ def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) ->
 
 
 def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Client) -> None:
+    """A call is blocked in the old instance when a new one replaces it.
+
+    That call must complete, and not be cancelled.
+    """
     called = threading.Event()
     may_respond = threading.Event()
 
@@ -76,6 +86,9 @@ def status_of(call: Any, **options: Any) -> Any:
 def test_every_kind_of_address_gets_calls_despite_a_proxy(
     coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Instances are registered by IPv4 address, host name and, if possible, IPv6 address, and one with an invalid port.
+    The environment names a proxy that does not exist, so calls only arrive if the channel ignores it.
+    """
     monkeypatch.setenv("http_proxy", f"http://{NOT_LISTENING}")
     hosts = {"127.0.0.1", "localhost", *(["[::1]"] if has_ipv6() else [])}
     called: set[str] = set()
@@ -94,6 +107,7 @@ def test_every_kind_of_address_gets_calls_despite_a_proxy(
 
 
 def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
+    """Calls alternate between the two instances, so six successes in a row show that the hanging one is skipped."""
     end = threading.Event()
     with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
         stack.callback(end.set)
@@ -114,7 +128,11 @@ class Tracer(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]  # gRPC ha
 def test_waiting_for_ready_follows_the_service(
     coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch, tracers: int
 ) -> None:
-    """OpenTelemetry and Sentry each replace gRPC's function with one that wraps the channel."""
+    """The only instance is down when a call starts with `wait_for_ready`. It must go to an instance that registers
+    later.
+
+    `tracers` imitates OpenTelemetry and Sentry, which each replace gRPC's function with one that wraps the channel.
+    """
     connect = grpc.insecure_channel
     interceptors = [Tracer()] * tracers
     monkeypatch.setattr(grpc, "insecure_channel", lambda *args: grpc.intercept_channel(connect(*args), *interceptors))
@@ -140,6 +158,10 @@ def unregistered_address(coord_client: coord.Client) -> Iterator[str]:
 
 
 async def test_waiting_for_ready_follows_the_service_in_asyncio(unregistered_address: str) -> None:
+    """A unary and a streaming call start while the only instance is down.
+
+    Both must go to the one that registers later.
+    """
     async with coord.aio.default_client() as client, async_channel("orders") as orders:
         check = orders.unary_unary(CHECK)
         unary = check(b"", wait_for_ready=True)
@@ -153,6 +175,7 @@ async def test_waiting_for_ready_follows_the_service_in_asyncio(unregistered_add
 
 
 def test_options_reach_grpc(coord_client: coord.Client) -> None:
+    """The option limits responses to one byte, and the health check's has two."""
     with serving() as address:
         coord_client.register("orders", address).open()
         with channel("orders", options=[("grpc.max_receive_message_length", 1)]) as orders:
@@ -165,6 +188,9 @@ def test_without_any_instance(coord_client: coord.Client) -> None:
 
 
 def test_an_instance_has_the_certificate_of_its_service(coord_client: coord.Client, tmp_path: Path) -> None:
+    """One server is registered for two services, with a certificate for "orders" only. The name that is verified is
+    "<service>.coord.internal", and not the instance's address.
+    """
     authority = Authority(tmp_path / "authority")
     certificate, key = authority.issue("orders", "subjectAltName=DNS:orders.coord.internal")
     trust = grpc.ssl_channel_credentials(authority.ca.read_bytes())

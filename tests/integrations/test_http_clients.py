@@ -1,4 +1,10 @@
-"""httpx, requests and aiohttp retry a request only if it cannot take effect twice."""
+"""httpx, requests and aiohttp retry a request only if it cannot take effect twice.
+
+The `send` fixture runs a test with each HTTP library. It sends the body "apples" to `URL`, whose host
+"orders.coord.internal" stands for any instance of the service "orders", and returns the response's text. Instances are
+picked in turn. `good` is a server that responds with "ok", and `broken` one that reads the request and then closes the
+connection. Both list what they have `received` as "METHOD PATH HOST BODY".
+"""
 
 from __future__ import annotations
 
@@ -195,12 +201,17 @@ def test_requests_arrive_as_they_were_sent(send: Send, coord_client: coord.Clien
 def test_a_post_is_sent_again_if_there_was_no_connection(
     send: Send, coord_client: coord.Client, good: Instance
 ) -> None:
+    """One of the two instances refuses connections. It cannot have received the POST, so the other one may get it."""
     coord_client.register("orders", NOT_LISTENING).open()
     coord_client.register("orders", good.address).open()
     assert [send("POST") for _ in range(4)] == ["ok"] * 4
 
 
 def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: Instance, broken: Instance) -> None:
+    """`broken` may have acted on the POST that it read, so that one fails.
+
+    Four calls must cause exactly four requests.
+    """
     coord_client.register("orders", good.address).open()
     coord_client.register("orders", broken.address).open()
 
@@ -215,6 +226,7 @@ def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: 
 def test_a_put_is_sent_again_if_the_connection_broke(
     send: Send, coord_client: coord.Client, good: Instance, broken: Instance
 ) -> None:
+    """PUT is idempotent. The call that reaches `broken` must succeed too, by sending the same request to `good`."""
     coord_client.register("orders", good.address).open()
     coord_client.register("orders", broken.address).open()
 
@@ -224,6 +236,9 @@ def test_a_put_is_sent_again_if_the_connection_broke(
 
 
 def test_an_instance_that_hangs_is_ejected(send: Send, coord_client: coord.Client, good: Instance) -> None:
+    """After one timeout, the hanging instance is skipped. Otherwise every second one of the last four requests would
+    time out.
+    """
     with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel accepts connections, and nothing reads them
         coord_client.register("orders", f"127.0.0.1:{hanging.getsockname()[1]}").open()
         with pytest.raises(TIMEOUTS):
@@ -242,6 +257,7 @@ def succeeds(send: Send) -> bool:
 
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
 def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Client, good: Instance) -> None:
+    """The copy must work although the adapter has been used, and closing it must not affect the original."""
     coord_client.register("orders", good.address).open()
     with requests.Session() as session:
         session.mount("http://", Adapter())
@@ -252,6 +268,7 @@ def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Cli
 
 
 def test_without_another_instance_the_error_is_raised(send: Send, coord_client: coord.Client) -> None:
+    """The only instance refuses connections, so the caller gets the HTTP library's own error."""
     coord_client.register("orders", NOT_LISTENING).open()
     with pytest.raises(FAILURES):
         send("GET")
@@ -263,6 +280,9 @@ def test_without_any_instance(send: Send) -> None:
 
 
 def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`Services` opens the view of a service on its first request. Two threads do that at the same time, and the
+    barrier would time out if one of them held a lock meanwhile.
+    """
     coord_client.register("orders", "a:1").open()
     both = threading.Barrier(2, timeout=10)
     discover = coord.discover
@@ -283,6 +303,9 @@ def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, m
 def test_an_instance_has_the_certificate_of_its_service(
     send: Send, coord_client: coord.Client, authority: Authority
 ) -> None:
+    """One server is registered for two services, with a certificate for "orders" only. The name that is verified is the
+    host in the URL, and not the instance's address.
+    """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("orders", "subjectAltName=DNS:orders.coord.internal"))
 
@@ -297,5 +320,6 @@ def test_an_instance_has_the_certificate_of_its_service(
 
 
 def test_an_instance_with_a_url_is_named_in_the_error(coord_client: coord.Client, send: Send) -> None:
+    """The instance was registered with a URL as its address. The error says which form is needed."""
     with coord_client.register("orders", f"http://{NOT_LISTENING}"), pytest.raises(coord.UsageError, match="HOST:PORT"):
         send("GET")

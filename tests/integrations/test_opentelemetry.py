@@ -1,4 +1,8 @@
-"""OpenTelemetry spans and metrics."""
+"""OpenTelemetry spans and metrics.
+
+The `tracer` fixture instruments coord, so tests need it even if they do not use it. Spans then go to `spans`, and
+metrics to `reader`. A put with `lease=7` is refused, because that lease does not exist.
+"""
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
@@ -50,6 +54,9 @@ def test_calls_are_children_of_the_callers_span(tracer, spans):
 
 
 def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
+    """ "secret" is the key and the lock's name, and "xyzzy" the value. The span of the lock shows that something was
+    recorded.
+    """
     with coord.connect("memory://") as client, client.lock("secret"):
         client.put("secret", "xyzzy")
         with pytest.raises(coord.RequestRefused):
@@ -62,6 +69,7 @@ def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
 
 
 def test_lease_renewals_are_no_traces(tracer, spans, reader):
+    """A renewal appears in the metrics, but gets no span."""
     with coord.connect("memory://") as client:
         client.lease.keep_alive_once(client.session(ttl=10).lease)
     assert "LeaseKeepAlive" not in {span.name for span in spans.get_finished_spans()}
@@ -69,6 +77,7 @@ def test_lease_renewals_are_no_traces(tracer, spans, reader):
 
 
 def test_a_port_is_a_number(tracer, spans):
+    """The call fails, because nothing listens there. Its span still has the endpoint, split into a host and an int."""
     with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, pytest.raises(coord.CoordError):
         client.get("k")
     (call,) = spans.get_finished_spans()
@@ -77,6 +86,9 @@ def test_a_port_is_a_number(tracer, spans):
 
 
 def test_it_can_be_instrumented_again(tracer, spans):
+    """The fixture has already instrumented coord. Repeating either call is harmless, and leaves no instrumentation
+    behind.
+    """
     instrument()
     uninstrument()
     uninstrument()

@@ -1,4 +1,7 @@
-"""Prometheus metrics and target files."""
+"""Prometheus metrics and target files.
+
+The `registry` fixture is a Prometheus registry with coord's metrics installed.
+"""
 
 import json
 import threading
@@ -26,6 +29,7 @@ def client(registry):
 
 
 def test_calls_are_counted_with_their_errors(client, registry):
+    """Two puts succeed, and the third is refused because the lease 7 does not exist. All three are timed."""
     client.put("k", "v")
     client.put("k", "v")
     with pytest.raises(coord.RequestRefused):
@@ -49,6 +53,7 @@ def test_what_is_held_is_shown(client, registry):
 
 
 def test_losses_and_jobs_are_counted(client, registry):
+    """One lock is lost because its key is deleted, and one job is completed."""
     with pytest.raises(coord.LockLost), client.lock("a") as held:
         client.delete(held.key)
 
@@ -63,6 +68,9 @@ def test_losses_and_jobs_are_counted(client, registry):
 
 
 def test_the_file_follows_the_registry(tmp_path):
+    """`write_targets` keeps a Prometheus target file up to date with the instances of "shop", and
+    of no other service.
+    """
     path = tmp_path / "targets.json"
 
     def addresses():
@@ -80,5 +88,6 @@ def test_the_file_follows_the_registry(tmp_path):
 
         until(lambda: addresses() == [], "the instance has left")
 
+    # Closing the client has ended `write_targets`.
     writer.join(20)
     assert not writer.is_alive()

@@ -1,4 +1,13 @@
-"""`/ready` in FastAPI and Flask, on a server in this process. tests/e2e/integrations has real workers and signals."""
+"""`/ready` in FastAPI and Flask, on a server in this process. tests/e2e/integrations has real workers and signals.
+
+A worker is ready (200) once it has started working, and until it leaves. It is not ready (503) while its login or its
+registration is refused. A later outage of coord's server does not count, because it would take all replicas out of
+service together.
+
+The `deployment` fixture has a server whose user "shop", with the password "secret", may use the namespace "shop/".
+`deployment.start()` starts a worker that logs in as that user and registers the service "orders". `worker.probe()`
+requests `/ready` and returns the status and the body, and `worker.status()` only the status.
+"""
 
 from __future__ import annotations
 
@@ -131,27 +140,32 @@ def deployment(
 
 
 def the_first_probe(deployment: Deployment) -> None:
+    """Once FastAPI is ready, the service is registered. Flask does not wait for that."""
     assert deployment.start().probe() == (200, {"ready": True, "coord": "connected", "failures": 0})
     assert deployment.registered() or deployment.framework == "flask"
 
 
 def several_workers(deployment: Deployment) -> None:
+    """Both workers are ready, although only one of them registers their common address."""
     assert [deployment.start().status() for _ in range(2)] == [200, 200]
     assert len(until(deployment.registered, "it is registered")) == 1
 
 
 def a_test_client_that_never_listens(deployment: Deployment) -> None:
+    """Nothing listens on port 1, so the service is never registered. The worker is ready all the same."""
     assert deployment.start(address=":1").status() == 200
     assert not deployment.registered()
 
 
 def a_drained_instance(deployment: Deployment) -> None:
+    """An operator has drained the address. That does not affect readiness."""
     with coord.connect(deployment.server.url, user="root", password="secret", namespace="shop/") as client:
         client.drains("orders").add(ADDRESS, reason="maintenance")
     assert deployment.start().status() == 200
 
 
 def a_failing_health_check(deployment: Deployment) -> None:
+    """The health check marks the instance as unhealthy in the registry, but does not affect readiness."""
     assert deployment.start(check=lambda: False).status() == 200
     (key,) = until(deployment.registered, "it is registered")
     assert "unhealthy" in key.text
@@ -178,6 +192,10 @@ def a_service_whose_password_becomes_right(deployment: Deployment) -> None:
 
 
 def a_job_that_a_refused_start_has_ended(deployment: Deployment) -> None:
+    """A consumer has ended because the password was wrong at the start.
+
+    The worker stays unready until it is stopped.
+    """
     deployment.shorten_first_probe()
     worker = deployment.start(password="new")
     handle = coord.queue("mail").consume(print).start()  # in FastAPI, on the client for blocking code
@@ -209,6 +227,7 @@ def a_job_that_a_start_without_permission_has_ended(deployment: Deployment) -> N
 
 
 def a_job_that_a_refused_login_ends_later(deployment: Deployment) -> None:
+    """The worker has been ready before, so a consumer that fails after a change of the password does not affect it."""
     worker = deployment.start(service=None)
     assert worker.status() == 200
 
@@ -225,6 +244,7 @@ def a_wrong_password(deployment: Deployment) -> None:
 
 
 def a_password_that_stays_wrong(deployment: Deployment) -> None:
+    """Any request starts the attempts to log in. The pauses between them grow to at least 30 s."""
     pauses: list[float] = []
     sleep = _readiness.Readiness._sleep
 
@@ -245,6 +265,7 @@ def a_forbidden_namespace(deployment: Deployment) -> None:
 
 
 def a_user_with_few_keys_and_no_service(deployment: Deployment) -> None:
+    """A user who may access only a part of the namespace is ready, if there is no service to register."""
     deployment.allow("shop/reports/")
     assert deployment.start(service=None).status() == 200
 
@@ -258,6 +279,7 @@ def a_refused_first_registration(deployment: Deployment) -> None:
 
 
 def a_registration_that_is_refused_later(deployment: Deployment) -> None:
+    """The user loses the permission to write, and the key is deleted, so that the client has to write it again."""
     worker = deployment.start()
     (key,) = until(deployment.registered, "it is registered")
     assert worker.status() == 200
@@ -276,6 +298,7 @@ def the_server_is_down_at_the_start(deployment: Deployment) -> None:
 
 
 def the_server_goes_down_later(deployment: Deployment) -> None:
+    """The worker stays ready, and only the body of the response shows the outage."""
     deployment.monkeypatch.setattr(health, "SUSPENDED_SECONDS", 0)
     worker = deployment.start()
     assert worker.status() == 200
@@ -295,6 +318,7 @@ def the_server_goes_down_later(deployment: Deployment) -> None:
 
 
 def the_first_probe_comes_during_a_later_outage(deployment: Deployment) -> None:
+    """Another request has already made the worker confirm its access, so the probe needs no server."""
     confirmed = threading.Event()
     confirm_access = _readiness.Readiness.confirm_access
 
@@ -312,6 +336,7 @@ def the_first_probe_comes_during_a_later_outage(deployment: Deployment) -> None:
 
 
 def a_failed_worker(deployment: Deployment) -> None:
+    """A consumer fails because it may not access its queue. That is counted in the body, but the worker stays ready."""
     deployment.allow("shop/coord/services/")
     worker = deployment.start()
     handle = coord.queue("forbidden").consume(print).start()  # in FastAPI, on the client for blocking code
@@ -323,6 +348,7 @@ def a_failed_worker(deployment: Deployment) -> None:
 
 
 def a_dead_keeper(deployment: Deployment) -> None:
+    """A bug ends the thread that renews the client's leases."""
     worker = deployment.start(service=None)
     worker.call(worker.client.session)
     assert worker.status() == 200
@@ -371,4 +397,7 @@ def leaving(deployment: Deployment) -> None:
     ],
 )
 def test_ready(deployment: Deployment, situation: Callable[[Deployment], None]) -> None:
+    """Each situation is a function above, which starts a worker and asserts what `/ready` returns, in FastAPI and in
+    Flask.
+    """
     situation(deployment)

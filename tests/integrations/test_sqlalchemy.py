@@ -1,4 +1,9 @@
-"""`fence` with SQLite."""
+"""`fence` with SQLite.
+
+Each owner of a lock has a higher fencing token than the one before. `fence(session, held)` records the token in the
+table `fences`, and raises if a higher one is already there for that lock. `write` runs a database transaction that does
+only this. `revoke_unnoticed` ends a lease from another client, so that its owner still believes that it holds the lock.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,10 @@ def test_a_former_leader_is_refused(engine: Engine) -> None:
 
 
 def test_locks_do_not_affect_each_other(engine: Engine) -> None:
+    """ "stock" was acquired first, so it has the lower token.
+
+    Its write must not be refused because of the other lock's.
+    """
     with coord.connect("memory://") as client, client.lock("stock") as older, client.lock("orders") as newer:
         write(engine, newer)
         write(engine, older)
