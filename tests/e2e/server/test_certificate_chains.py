@@ -1,4 +1,15 @@
-"""The chains in tests/support/certificate_chains.py, presented to every listener and every outgoing connection."""
+"""The chains in tests/support/certificate_chains.py, presented to every listener and every outgoing connection.
+
+`chains.rows` maps a description, such as "expired", to a certificate; `chains.good` is a valid one.
+`chains.accepted(kind, role)` is the set of descriptions that the bundled server or etcd must accept from a client ("c")
+or from a server ("s"). `WITHOUT_ALLOWED_CN` are the chains that are valid for a client, but whose common name is not
+"ann".
+
+`listening` is a server that requires a certificate and checks a revocation list on both ports. Its peer port also
+requires the name "ann". `servers` are fake TLS servers, one for each chain. A caller has accepted a chain if it sends
+data after the handshake, and `servers.check(expected)` asserts that every server was called and exactly the expected
+chains were accepted.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +108,11 @@ def listening(server_kind: str, chains: Chains) -> Iterator[ServerProcess]:
 
 @pytest.mark.parametrize("side", ["client", "peer"])
 def test_listeners(listening: ServerProcess, chains: Chains, side: str) -> None:
+    """Connect with each chain. Exactly the acceptable ones get a response, and coord logs why it rejects the others."""
     port = listening.ports[1 if side == "peer" else 0].number
     expected = chains.accepted(listening.kind, "c")
+
+    # Only the peer port restricts the common name.
     if side == "client":
         expected |= WITHOUT_ALLOWED_CN
 
@@ -112,6 +126,8 @@ def test_listeners(listening: ServerProcess, chains: Chains, side: str) -> None:
 
 
 def test_the_listener_of_the_grpc_proxy(chains: Chains) -> None:
+    """The proxy accepts the same client certificates as a member's client port. No member runs behind it."""
+
     def serves(cert: Cert) -> bool:
         return is_served(port.number, cert.context(ssl.PROTOCOL_TLS_CLIENT))
 
@@ -127,6 +143,10 @@ def test_the_listener_of_the_grpc_proxy(chains: Chains) -> None:
 
 
 def test_resuming_a_session_does_not_hide_a_revoked_ca(listening: ServerProcess, chains: Chains) -> None:
+    """Each certificate connects twice, and offers its first TLS session for the second connection.
+
+    A resumed handshake does not send the chain again, so a server could miss that the issuer is revoked.
+    """
     context = chains.rows["the intermediate CA is revoked"].cert.context(ssl.PROTOCOL_TLS_CLIENT)
     good = chains.good.context(ssl.PROTOCOL_TLS_CLIENT)
 
@@ -140,6 +160,11 @@ def test_resuming_a_session_does_not_hide_a_revoked_ca(listening: ServerProcess,
 
 
 def test_the_last_common_name_is_the_user(server_kind: str, chains: Chains) -> None:
+    """Both certificates have the common names ann and bob. In one ann comes last, and in the other first.
+
+    Only ann is a user, so the certificate that ends with bob is denied although it names her too.
+    """
+
     def connect(row: str) -> coord.Client:
         cert = chains.rows[f"the allowed common name is the {row} of two"].cert
         return coord.connect(server.endpoint, tls=coord.Tls(chains.ca, cert.file, cert.key_file), timeout=PATIENCE)
@@ -201,6 +226,7 @@ def servers(chains: Chains) -> Iterator[Servers]:
 
 
 def test_members_calling_members(server_kind: str, chains: Chains, servers: Servers) -> None:
+    """A member is told that the fake servers are the rest of its cluster, so it calls each of them."""
     with tls_server(server_kind) as member:
         others = ",".join(f"m{number}={url}" for number, url in enumerate(servers.urls.values()))
         initial = f"--initial-cluster=default={member.peer_url},{others}"
@@ -214,6 +240,7 @@ def test_members_calling_members(server_kind: str, chains: Chains, servers: Serv
 
 @pytest.mark.parametrize("kind", ["gateway", "grpc-proxy"])
 def test_proxies_calling_members(kind: str, chains: Chains, servers: Servers) -> None:
+    """A proxy gets the fake servers as its endpoints, and must accept the same chains as a member does."""
     flags = f"--endpoints={','.join(servers.urls.values())}", f"--cacert={chains.ca}", "--listen-addr=127.0.0.1:0"
     with program(sys.executable, "-m", "coord", kind, "start", *flags):
         servers.check(chains.accepted("bundled", "s"))
@@ -221,6 +248,8 @@ def test_proxies_calling_members(kind: str, chains: Chains, servers: Servers) ->
 
 @pytest.mark.parametrize("version", [2, 3])
 async def test_discovery(version: int, chains: Chains, servers: Servers) -> None:
+    """Each fake server stands in for a discovery service. None of them answers, so the lookups are cancelled."""
+
     def config(url: str) -> ServerConfig:
         discovery = Discovery(url=f"{url}/token") if version == 2 else Discovery(token="token", endpoints=[url])
         return ServerConfig(discovery=replace(discovery, cacert=str(chains.ca)))
@@ -233,6 +262,8 @@ async def test_discovery(version: int, chains: Chains, servers: Servers) -> None
 
 
 def test_the_client(chains: Chains, servers: Servers) -> None:
+    """A client reads from each fake server. Every read fails; what matters is whether the client sent anything."""
+
     def has_verdict(name: str, client: coord.Client) -> bool:
         with pytest.raises(CoordError) as raised:
             client.get("key", timeout=0.1)
@@ -240,6 +271,7 @@ def test_the_client(chains: Chains, servers: Servers) -> None:
 
     for name, url in servers.urls.items():
         with coord.connect(url, tls=coord.Tls(ca=chains.ca)) as client:
+            # Repeat the read until the client has either rejected the certificate or sent data.
             until(partial(has_verdict, name, client), name, PATIENCE)
 
     servers.check(chains.accepted("bundled", "s"))
@@ -247,6 +279,7 @@ def test_the_client(chains: Chains, servers: Servers) -> None:
 
 @pytest.mark.real_etcd
 def test_etcdctl(chains: Chains, servers: Servers) -> None:
+    """The real etcdctl calls all fake servers, which confirms what the table says about etcd's clients."""
     flags = f"--endpoints={','.join(servers.urls.values())}", f"--cacert={chains.ca}", "--command-timeout=1m"
     with program(etcdctl(), *flags, "get", "key"):
         servers.check(chains.accepted("etcd", "s"))

@@ -1,4 +1,9 @@
-"""A bundled cluster of real processes: leader failure, lagging members and membership changes."""
+"""A bundled cluster of real processes: leader failure, lagging members and membership changes.
+
+`running_cluster` starts three members unless it is given a number, and `FAST` shortens the election timeout to 0.5 s.
+`stop()` sends SIGTERM and `kill()` SIGKILL; `close()` also deletes the data. `start()` waits until the member serves a
+linearizable read. `retry_until_accepted` repeats a call until it raises no error.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +47,10 @@ def endpoints(members: list[ServerProcess]) -> str:
 
 
 def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapshot() -> None:
+    """`late` is down while `moved` changes its peer address, so it knows only the old one.
+
+    It later needs `moved` for both a majority and a snapshot, and must reach it at the new address.
+    """
     flags = [*FAST, "--snapshot-count=20", "--snapshot-catchup-entries=5"]
     with running_cluster("bundled", flags=flags) as (moved, other, late):
         with Client(moved.endpoint, timeout=20) as client:
@@ -110,6 +119,7 @@ def test_a_member_is_replaced() -> None:
 
 @pytest.mark.slow
 def test_a_joining_member_waits_for_members_that_start_later() -> None:
+    """A new member starts while the only existing one is down. It must keep asking instead of exiting."""
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
         with Client(first.endpoint, timeout=20) as client:
@@ -127,7 +137,10 @@ def test_a_joining_member_waits_for_members_that_start_later() -> None:
 
 @pytest.mark.slow
 def test_a_joining_member_retries_while_it_is_unknown() -> None:
-    """A member that has just started reports the membership from before it went down."""
+    """A new member starts before it is added, is told that it is unknown, and joins once it has been added.
+
+    It must not give up, because a member that has just restarted can report an outdated membership.
+    """
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
@@ -140,7 +153,10 @@ def test_a_joining_member_retries_while_it_is_unknown() -> None:
 
 
 def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProcess]) -> None:
-    """Regression: the leader disconnected its peers first, so the handover took 5 s and clients were not notified."""
+    """A follower and then the leader are stopped while 40 threads write to them. Neither may leave requests pending.
+
+    Regression: the leader disconnected its peers first, so the handover took 5 s and clients were not notified.
+    """
     leader = leader_of(cluster)
     follower = next(member for member in cluster if member is not leader)
 
@@ -183,7 +199,10 @@ def hang(member: ServerProcess) -> None:
 
 @pytest.mark.slow
 def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
-    """Regression: the leader kept sending heartbeats, and no lease could be renewed while it hung."""
+    """The leader's log syncs block forever. A client of the two followers must still renew a lease and write.
+
+    Regression: the leader kept sending heartbeats, and no lease could be renewed while it hung.
+    """
     with disks_that_may_hang() as (leader, others), Client(endpoints(others), timeout=5) as client:
         lease = client.lease.grant(60)
 
@@ -196,7 +215,10 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
 
 @pytest.mark.slow
 def test_a_watch_leaves_a_member_whose_disk_hangs() -> None:
-    """Regression: the member received heartbeats but no entries, so its watches were silent while it hung."""
+    """One follower's log syncs block forever. Every watch must still get the new writes, so those on it have to move.
+
+    Regression: the member received heartbeats but no entries, so its watches were silent while it hung.
+    """
     with disks_that_may_hang() as (leader, followers), ExitStack() as stack:
         watches = []
         for _ in range(12):  # some on each member
@@ -254,7 +276,10 @@ def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
 
 @pytest.mark.slow
 def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
-    """A one-way partition: the member can send but not receive."""
+    """A follower can send but not receive, because `inbound`, the proxy in front of its peer port, is cut.
+
+    It misses the heartbeats and tries to get elected. If that raised the term, it would depose a healthy leader.
+    """
     with deaf_follower() as (deaf, inbound, client):
         term = client.put("deaf", "x").header.term
 
@@ -269,7 +294,10 @@ def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
 
 @pytest.mark.slow
 def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
-    """Regression: its outbound streams predated its removal and were idle, so it never stopped."""
+    """A follower is removed while `inbound`, the proxy in front of its peer port, is cut, so nobody can tell it.
+
+    Regression: its outbound streams predated its removal and were idle, so it never stopped.
+    """
     with deaf_follower() as (deaf, inbound, client):
         number = client.status(deaf.endpoint).header.member_id
 
@@ -283,6 +311,7 @@ def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
 
 
 def test_a_stopping_leader_transfers_leadership() -> None:
+    """The election timeout is 5 s and the client's is 4 s, so the second write relies on a handover."""
     with running_cluster("bundled", flags=["--heartbeat-interval=500", "--election-timeout=5000"]) as members:
         leader = leader_of(members)
         others = [member for member in members if member is not leader]
@@ -295,6 +324,7 @@ def test_a_stopping_leader_transfers_leadership() -> None:
 
 @pytest.mark.slow
 def test_a_member_that_cannot_start_says_why(tmp_path: Path) -> None:
+    """The only member of a `LocalCluster` is given a port that is taken. The error must include its reason."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         cluster = LocalCluster(tmp_path, 1, port=taken.getsockname()[1])
         with pytest.raises(Unavailable, match="address already in use"):
@@ -303,6 +333,7 @@ def test_a_member_that_cannot_start_says_why(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_leader_that_is_removed_hands_over_first() -> None:
+    """The election timeout is 5 s and the client's is 4 s, so the write after the removal relies on a handover."""
     with running_cluster("bundled", flags=["--heartbeat-interval=500", "--election-timeout=5000"]) as members:
         leader = leader_of(members)
         others = [member for member in members if member is not leader]
@@ -314,6 +345,7 @@ def test_a_leader_that_is_removed_hands_over_first() -> None:
 
 @pytest.mark.slow
 def test_the_cluster_fixture_can_kill_and_restart_a_member(coord_cluster: LocalCluster) -> None:
+    """`coord_cluster`, the fixture that coord offers to its users, has three members. Two suffice to keep working."""
     with coord.connect(coord_cluster.url, timeout=20) as client:
         with client.lock("trial"):
             coord_cluster.signal(coord_cluster.members[0], signal.SIGKILL)
@@ -327,6 +359,7 @@ def test_the_cluster_fixture_can_kill_and_restart_a_member(coord_cluster: LocalC
 
 
 def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
+    """One of two members is killed, so the other has no quorum and can only read its local data."""
     with running_cluster("bundled", 2, flags=FAST) as (alone, other), grpc.insecure_channel(alone.target) as channel:
         other.close()
 
@@ -338,6 +371,8 @@ def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
 
 
 def test_a_member_without_a_quorum_is_alive_but_not_ready() -> None:
+    """One of two members is killed. The other fails the probes that need a quorum, and passes those that do not."""
+
     def page(path: str) -> tuple[int, str]:
         response = requests.get(alone.endpoint + path, timeout=30)
         return response.status_code, response.text

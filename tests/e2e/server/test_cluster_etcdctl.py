@@ -3,6 +3,11 @@
 Source: etcd.io/docs, "Runtime reconfiguration", "How to deal with membership", "Clustering guide", "Disaster recovery"
 and "Configuration options". Names and flags come from there; the addresses are free local ones. The same procedures run
 against real etcd, which validates the expected output. ``pytest -s`` shows every command and its output.
+
+`cluster` has three running members, infra0 to infra2. `cluster.etcdctl` asserts that a command succeeds and
+`cluster.refused` that it fails; `at` names the members to send it to. `cluster.add` runs ``member add`` and returns the
+new server, not yet started. A `Writer` puts keys in the background, and its `check` asserts that every member has every
+acknowledged key. `check_agreement` asserts that all members are healthy and have the same hash.
 """
 
 from __future__ import annotations
@@ -179,6 +184,7 @@ def retry_until_success(command: Callable[[], str]) -> str:
 
 
 def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> None:
+    """A rolling restart under writes: the other two members stay healthy, and no write or member ID is lost."""
     ids = cluster.ids()
     rows = cluster.table("member", "list")
     assert [row["STATUS"] for row in rows.values()] == ["started"] * 3
@@ -205,6 +211,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
             member.wait_ready()
             retry_until_success(lambda: cluster.etcdctl("endpoint", "health", "--cluster"))
 
+        # No member has the ID abc.
         assert "bad leader transferee" in cluster.refused("move-leader", "abc")
 
     writer.check()
@@ -213,6 +220,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
 
 
 def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
+    """``member update`` gives infra1 a new peer port, on which it then restarts. No write is lost."""
     with Writer(cluster) as writer:
         member = cluster.members["infra1"]
         number = cluster.ids()["infra1"]
@@ -233,6 +241,7 @@ def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
 
 
 def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
+    """The leader is killed, removed and replaced by infra3, while a client writes."""
     with Writer(cluster) as writer:
         lost = cluster.leader()
         number = cluster.ids()[lost]
@@ -252,6 +261,8 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
         removed = cluster.members.pop(lost)
 
         new = cluster.add("infra3")
+
+        # Until it starts, the new member is listed with only its peer URL.
         [row] = [row for row in cluster.table("member", "list").values() if row["STATUS"] == "unstarted"]
         assert row["NAME"] == ""
         assert row["PEER ADDRS"] == new.peer_url
@@ -264,6 +275,7 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
     writer.check()
     cluster.check_agreement()
 
+    # The old member cannot be removed twice, and exits if it is started again.
     assert "etcdserver: member not found" in cluster.refused("member", "remove", number)
     removed.start(wait=False)
     until(lambda: not removed.running, "who was removed to stop", PATIENCE)
@@ -272,6 +284,7 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
 
 
 def test_members_must_be_connected_for_a_while_before_a_change(cluster: Cluster) -> None:
+    """A member can be added only once all others have been connected for 5 s, so just after a restart it is refused."""
     member = cluster.members["infra0"]
     member.kill()
     member.start(wait=False)
@@ -283,6 +296,7 @@ def test_members_must_be_connected_for_a_while_before_a_change(cluster: Cluster)
 
 
 def test_a_cluster_is_rebuilt_from_its_only_survivor(cluster: Cluster) -> None:
+    """Two of three members are lost for good. The third restarts with --force-new-cluster, and two new ones join it."""
     with Writer(cluster) as writer:
         until(lambda: len(writer.acknowledged) > 50, "some keys", PATIENCE)
     writer.check()  # all members are caught up, so losing two loses no data

@@ -1,4 +1,10 @@
-"""Mutual TLS between members: which peers are accepted, and certificate rotation at runtime."""
+"""Mutual TLS between members: which peers are accepted, and certificate rotation at runtime.
+
+`cluster` has three members that require certificates on both ports. They trust the CAs in the file `cluster.ca`, and
+`cluster.own` is a certificate that they accept. `is_accepted(member, tls)` calls a member's peer port from 127.0.0.1
+with these TLS settings. `allowing_only(common_name, authority, name)` returns the flags of a member whose own
+certificate is for `name`, and which accepts only peers with `common_name`.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +87,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.mark.real_etcd
 def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
+    """With a client certificate, etcdctl writes and reaches all three members. With only the CA, it fails."""
     files = (f"--cacert={cluster.ca}", f"--cert={cluster.cert}", f"--key={cluster.key}")
     ctl = Etcdctl(etcdctl(), cluster.members[0].endpoint)
 
@@ -118,9 +125,12 @@ def credentials(tls: Tls) -> grpc.ChannelCredentials:
 def test_only_peers_with_a_certificate_from_the_ca_are_accepted(cluster: Cluster, tmp_path: Path) -> None:
     member = cluster.members[0]
     assert is_accepted(member, cluster.own)
+
+    # Without TLS, and without a client certificate.
     assert not is_accepted(member, None)
     assert not is_accepted(member, Tls(ca=cluster.ca))
 
+    # With a certificate from another CA, and as a caller that trusts only that other CA.
     strange = Authority(tmp_path / "strange").tls()
     assert not is_accepted(member, Tls(ca=cluster.ca, cert=strange.cert, key=strange.key))
     assert not is_accepted(member, Tls(ca=strange.ca, cert=cluster.cert, key=cluster.key))
@@ -128,6 +138,10 @@ def test_only_peers_with_a_certificate_from_the_ca_are_accepted(cluster: Cluster
 
 @pytest.mark.parametrize("skip", [False, True])
 def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Path, skip: bool) -> None:
+    """A peer calls from 127.0.0.1. Its certificate must name that address, or a host that resolves to it.
+
+    `skip` turns this check off, so that a certificate for 127.0.0.2 alone is accepted too.
+    """
     authority = Authority(tmp_path / "ca")
 
     def caller(alternatives: str) -> Tls:
@@ -216,6 +230,7 @@ def allowing_only(common_name: str, authority: Authority, name: str) -> list[str
 
 
 def test_a_peer_with_another_common_name_is_refused(tmp_path: Path) -> None:
+    """The first member accepts only the name "member". One joins with a valid certificate for "stranger"."""
     authority = Authority(tmp_path / "ca")
     with ExitStack() as stack:
         first = stack.enter_context(ServerProcess("bundled"))
@@ -229,6 +244,10 @@ def test_a_peer_with_another_common_name_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -> None:
+    """The second member calls its peers with a separate client certificate.
+
+    That has the allowed name, but is on the first member's revocation list.
+    """
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("outgoing")
     with ExitStack() as stack:
@@ -246,6 +265,7 @@ def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -
 
 
 def test_members_may_make_their_own_certificates_and_use_them_after_they_expire() -> None:
+    """With --peer-auto-tls, two members must form a cluster although one has an expired certificate."""
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         members = {"first": first, "second": second}
         for member in members.values():
@@ -262,6 +282,7 @@ def test_members_may_make_their_own_certificates_and_use_them_after_they_expire(
         for name, member in members.items():
             member.start(flags=[f"--name={name}", f"--initial-cluster={initial}", "--peer-auto-tls"], wait=False)
         for member in members.values():
+            # This raises unless a linearizable read succeeds, which needs both members.
             member.wait_ready()
 
 
@@ -275,6 +296,7 @@ def test_members_may_make_their_own_certificates_and_use_them_after_they_expire(
 def test_files_that_cannot_be_used_end_the_start(
     tmp_path: Path, break_it: Callable[[Path, Path], object], text: str
 ) -> None:
+    """The peer certificate is missing, or its key is garbage. The server exits, and logs the reason and the file."""
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("m0")
     break_it(cert, key)

@@ -1,4 +1,8 @@
-"""A member with a corrupted database is detected, and the cluster stops accepting requests."""
+"""A member with a corrupted database is detected, and the cluster stops accepting requests.
+
+The leader detects corruption by comparing the members' hashes of their keys, and logs "finished peer corruption check"
+after a comparison.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def etcdctl(member: ServerProcess, *arguments: str) -> str:
 
 
 def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed() -> None:
+    """One value is changed directly in a stopped follower's database, so that its hash differs from the others'."""
     with running_cluster("bundled", flags=["--experimental-corrupt-check-time=500ms"]) as members:
         bad = next(member for member in members if member is not leader_of(members))
         good = [member for member in members if member is not bad]
@@ -81,6 +86,7 @@ def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed
             item = client.get("kept/7")
             assert item is not None, "reads are answered, as in etcd"
 
+            # Removing the member clears its alarm, and writes work again.
             client.maintenance.remove_member(number)
             until(lambda: not bad.running, "the removed member to stop", 60)
             until(lambda: client.maintenance.alarms() == (), "the leader to clear the removed member's alarm", 60)
@@ -88,6 +94,7 @@ def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed
 
 
 def test_members_are_compared_after_a_compaction() -> None:
+    """The leader looks every 50 ms, but compares hashes only once there has been a compaction."""
     flags = ["--compact-hash-check-enabled", "--compact-hash-check-time=50ms"]
     with running_cluster("bundled", flags=flags) as members, Client(endpoints(members), timeout=20) as client:
         revision = client.put("k", "v").header.revision
@@ -98,6 +105,10 @@ def test_members_are_compared_after_a_compaction() -> None:
 
 
 def test_members_that_agree_raise_no_alarm_under_load_and_compaction() -> None:
+    """Hashes are compared every 50 ms during writes, compactions and a restart.
+
+    The members are then often at different revisions, which must not be mistaken for corruption.
+    """
     flags = ["--corrupt-check-time=50ms", "--feature-gates=InitialCorruptCheck=true"]
     with running_cluster("bundled", flags=flags) as members, Client(endpoints(members), timeout=20) as client:
         for number in range(1500):

@@ -1,4 +1,12 @@
-"""Runs the commands, variables, health checks and probes defined in deploy/."""
+"""Runs the commands, variables, health checks and probes defined in deploy/.
+
+`host` imitates a container engine with Linux namespaces: `host.start(name, command, variables, mounts, user)` starts a
+container, and `run` executes a command in it. `COMMAND`, `VARIABLES` and `USER` are read from the Dockerfile, and
+`is_healthy` runs its health check. `Compose` and `StatefulSet` start the containers that compose.yaml and
+kubernetes.yaml describe. `code_blocks(page, heading)` returns commands from docs/operations.
+
+The example application, deploy/app.py, prints "leads and counts" while it is the elected leader.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +79,7 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     assert shell.wait_for_exit() == 0
     assert shell.text.split() == ["process", "1", str(USER), "CapEff:", "0" * 16]
 
+    # The image's default command serves clients, but refuses a request from a web page.
     server = host.start("coord", COMMAND, VARIABLES, mounts, USER)
     server.wait_for(SERVING, PATIENCE)
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
@@ -86,6 +95,7 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
 
 @pytest.mark.parametrize("source", ["flags", "variables"])
 def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source: str) -> None:
+    """Two settings are overridden and take effect. The server must still listen on the container's address."""
     settings = {"data-dir": "/var/lib/coord/a", "advertise-client-urls": "http://coord:2379"}
     flags = []
     variables = {}
@@ -103,6 +113,7 @@ def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source
 
 
 def test_the_image_advertises_the_port_that_it_listens_on_and_ignores_empty_variables(host: Host) -> None:
+    """Only the port to listen on is changed, so the advertised URL has to follow it. ETCD_CORS is set but empty."""
     command = [*COMMAND, "--listen-client-urls", "http://0.0.0.0:4001"]
     server = host.start("coord", command, VARIABLES | {"ETCD_CORS": ""}, {"/var/lib/coord": host.volume("data")}, USER)
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
@@ -111,6 +122,10 @@ def test_the_image_advertises_the_port_that_it_listens_on_and_ignores_empty_vari
 
 
 def test_the_image_is_healthy_with_the_folders_of_cluster_init(host: Host) -> None:
+    """Three containers use the folders that the guide's `coord cluster init` creates.
+
+    These require TLS from clients, and the image's health check must pass nevertheless.
+    """
     init = code_blocks("deployment.md", "Compose")[1].splitlines()[0]
 
     (host.home / "deploy").mkdir()
@@ -141,6 +156,7 @@ with coord.connect(timeout=60) as client:
 
 
 def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -> None:
+    """A server with the guide's backup flags and a quota of 2 MB is filled until it refuses writes."""
     [command] = documented("backups.md", "Schedule backups")
     variables = VARIABLES | {"ETCD_QUOTA_BACKEND_BYTES": "2000000"}
     mounts = {"/var/lib/coord": host.volume("data")}
@@ -155,6 +171,8 @@ def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -
     # Fill the quota, and recover from that.
     assert "SpaceExceeded" in server.run("python", "-c", FILL).stderr
     show, compact, *rest = documented("server.md", "Keep the database small")
+
+    # The status command fails because of the alarm. Its revision replaces the example's in the guide's compaction.
     [revision] = re.findall(r"(\d+) +memberID", run(show, status=1))
 
     for command in (re.sub(r"\d+", revision, compact), *rest, "coord put key value"):
@@ -162,6 +180,8 @@ def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -
 
     # Both a manual and a scheduled backup are readable.
     _, shown = map(run, documented("backups.md", "Save a snapshot"))
+
+    # The snapshot includes the one write since the recovery.
     assert f" {int(revision) + 1} " in shown
 
     [scheduled] = host.volume("data").glob("backups/*.db")
@@ -197,6 +217,7 @@ class Compose:
 
 
 def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: Host) -> None:
+    """Two copies of the application use three members. The second copy takes over when the first one stops."""
     compose = Compose(host)
     members = compose.start_members()
     first = compose.start("app")
@@ -205,6 +226,8 @@ def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: H
 
     # One member and the application's leader stop.
     assert members[0].stop() == 0
+
+    # 143 is 128 + SIGTERM.
     assert first.stop() == 143
     second.wait_for("leads and counts", PATIENCE)
 
@@ -214,9 +237,14 @@ def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: H
 
 
 def test_the_application_of_compose_has_a_user_after_the_steps_for_the_console(host: Host) -> None:
+    """The guide's steps for the console enable authentication, and write the application's credentials to app.env.
+
+    Afterwards a client without credentials is refused, but the application still works.
+    """
     compose = Compose(host)
     first, *_ = compose.start_members()
 
+    # Run the steps directly in the first member, and turn the remaining docker commands into no-ops.
     steps = re.sub(r"docker compose exec (-T )?coord1 ", "", code_blocks("deployment.md", "Console")[0])
     script = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60; docker() {{ :; }}\n{steps}"
     first.run("sh", "-ec", script).check_returncode()
@@ -298,6 +326,8 @@ class StatefulSet:
 
 def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: Host) -> None:
     members = StatefulSet(host)
+
+    # Pods must start together and find each other before they are ready, and evictions must leave a majority.
     headless = members.specs["Service", members.spec["serviceName"]]
     budget = members.specs["PodDisruptionBudget", "coord"]
     assert headless["clusterIP"] == "None"
@@ -310,11 +340,13 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
     for pod in pods:
         members.wait_until_ready(pod)
 
+    # A pod that is left alone is not ready, but must pass its liveness probe, or Kubernetes would restart it.
     assert pods[2].stop() == 0
     pods[1].kill()
     assert not members.passes(pods[0], "readiness")
     assert members.passes(pods[0], "liveness")
 
+    # A new container gets a new address, as a new pod does.
     members.wait_until_ready(members.start(1))
 
 
@@ -329,11 +361,14 @@ kubectl() {  # stores each Secret and ConfigMap as a folder; as in a pod, a Secr
 
 
 def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Host) -> None:
+    """Follows "A secure cluster" in the guide, with a shell function in place of kubectl."""
     prelude = f"cd {host.home}; export ETCDCTL_COMMAND_TIMEOUT=60{KUBECTL}"
     init, add_user, deploy, save, replace_secrets, *_ = code_blocks("deployment.md", "A secure cluster")
 
     (host.home / "deploy").symlink_to(DEPLOY)
     assert host.succeeds("sh", "-ec", prelude + init)
+
+    # This creates the folder "leaked", with a revoked certificate for root.
     revoke_a_certificate(host.home / "prod")
     assert host.succeeds("sh", "-ec", prelude + replace_secrets)
 
@@ -351,6 +386,7 @@ def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Ho
         requests = (prelude + request_version("127.0.0.1", user) for user in ("prod/root", "leaked"))
         assert [pod.run("sh", "-ec", request).stdout for request in requests] == ["200", "000"]
 
+    # Start the application as its manifest describes, with the Secret and the ConfigMap from the steps above.
     spec = yaml.safe_load((DEPLOY / "kubernetes-app.yaml").read_text())["spec"]["template"]["spec"]
     [app] = spec["containers"]
     [user, code] = spec["volumes"]
@@ -364,6 +400,7 @@ def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Ho
     ("unit", "instance"), [("coord", ""), ("coord-proxy@", "gateway"), ("coord-proxy@", "grpc-proxy")]
 )
 def test_a_unit_notifies_systemd_that_it_is_ready(host: Host, unit: str, instance: str) -> None:
+    """Runs the unit's ExecStart with its variables. The test plays systemd by listening on NOTIFY_SOCKET."""
     text = (DEPLOY / f"systemd/{unit}.service").read_text()
     for placeholder, value in {"%i": instance, "%H": "machine", "$FLAGS": "", "/usr/local/coord/bin/": ""}.items():
         text = text.replace(placeholder, value)
@@ -394,6 +431,7 @@ LINTERS = {
 
 @pytest.mark.parametrize("subject", LINTERS)
 def test_a_linter_accepts_the_files(subject: str, tmp_path: Path) -> None:
+    """Each command in `LINTERS` must succeed on a copy of deploy/."""
     name, *arguments = LINTERS[subject].split()
     program = shutil.which(name, path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if program is None:
@@ -406,6 +444,7 @@ def test_a_linter_accepts_the_files(subject: str, tmp_path: Path) -> None:
 
 @pytest.mark.timeout(900)
 def test_an_engine_builds_and_starts_the_compose_file() -> None:
+    """With real Docker, the image is built and the example application becomes the leader."""
     if subprocess.run(["sh", "-c", "docker compose ls"], capture_output=True, check=False).returncode:
         pytest.skip("needs a container engine: `docker compose ls` fails")
     compose = ["docker", "compose", f"--project-name=coord-test-{os.getpid()}", f"--file={DEPLOY}/compose.yaml"]

@@ -1,4 +1,9 @@
-"""Runs the guides' backup, restore and recovery as root, while the server has the user of its systemd unit."""
+"""Runs the guides' backup, restore and recovery as root, while the server has the user of its systemd unit.
+
+`machine` is a set of Linux namespaces with a user "coord", who owns /var/lib/coord. `machine.run(script, status)` runs
+commands as root and asserts their exit status. `machine.serving()` runs the server as "coord", and fails unless it
+becomes ready. The risk in each test is a file of root's that the server cannot use.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +97,7 @@ def machine() -> Iterator[Machine]:
 
 
 def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> None:
+    """A key is "saved" before the backup and "lost" after it. The restore must bring back the first value."""
     endpoint, *backup = re.findall(r"^\$ (.*)", code_blocks("backups.md", "Save a snapshot")[0], re.M)
     move_aside, restore, *_ = code_blocks("backups.md", "Restore a snapshot")
     recover = code_blocks("cluster.md", "Recover from quorum loss")[0].rstrip() + " --yes"
@@ -112,6 +118,7 @@ def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> Non
     with machine.serving():
         assert machine.run(read) == "recovered\n"
 
+    # The guide's own command works too.
     machine.run(recover)
     with machine.serving():
         assert machine.run(read) == "recovered\n"
@@ -119,6 +126,10 @@ def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> Non
 
 @pytest.mark.parametrize("options", ["--data-dir /var/lib/coord/new/data", "--data-dir data --wal-dir /var/lib/coord"])
 def test_root_does_not_restore_into_the_directory_of_the_server(machine: Machine, options: str) -> None:
+    """The data or the log would go into a directory of "coord".
+
+    The command refuses, shows how to run it as that user, and creates nothing.
+    """
     machine.run("coord --endpoints=memory:// snapshot save backup.db")
     assert "setpriv --reuid=" in machine.run(f"coord snapshot restore backup.db {options}", status=2)
     assert machine.run("ls -A /var/lib/coord; test ! -e data") == ""
@@ -128,6 +139,10 @@ def test_root_does_not_restore_into_the_directory_of_the_server(machine: Machine
     "mistake", ["install -d -m 700 /var/lib/coord/data", "install -d -o root -m 755 /var/lib/coord"]
 )
 def test_a_server_that_is_denied_its_directory_names_the_remedy(machine: Machine, mistake: str) -> None:
+    """Root owns the data directory or its parent by mistake, so the server cannot start.
+
+    Its error names both users and has a command in backticks, after which the server does start.
+    """
     user = machine.run(f"{mistake}; id -u coord").strip()
 
     with machine.start() as server:

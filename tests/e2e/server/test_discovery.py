@@ -1,4 +1,10 @@
-"""Bootstrapping through a discovery service or DNS, and the fallback of surplus servers to a v2 proxy."""
+"""Bootstrapping through a discovery service or DNS, and the fallback of surplus servers to a v2 proxy.
+
+`four` are four servers that have not started yet. If the cluster has three places, the one that is left over becomes a
+proxy: `check_three_members_and_a_proxy` asserts that, and that v2 requests work through all four. `check_fails` starts
+a server and asserts that it exits with a message. `endpoints(proxy)` lists the members that a proxy knows, and
+`keys(server, method, key)` sends a request to /v2/keys.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +79,7 @@ def check_fails(server: ServerProcess, message: str, *flags: str) -> None:
 
 
 def test_by_url(four):
+    """Four servers compete for three places at a discovery URL. After a restart they no longer need the service."""
     with running("bundled") as service:
         flags = ["--discovery", run_coord("discovery", "new", "--size=3", "--endpoints", service.endpoint)]
         start(*four, flags=flags)
@@ -86,6 +93,7 @@ def test_by_url(four):
 
 @pytest.mark.slow
 def test_by_token_in_etcd_with_authentication(four):
+    """The discovery service is a real etcd that requires a password. The first of its two endpoints is dead."""
     with running(ETCD) as service, coord.connect(service.endpoint) as client:
         token = run_coord("discovery", "new", "--v3", "--endpoints", service.endpoint)
 
@@ -100,7 +108,10 @@ def test_by_token_in_etcd_with_authentication(four):
 
 
 def test_those_who_registered_first_are_the_founders():
-    """Several servers can see the last free slot at the same time, and all of them register."""
+    """Several servers can see the last free place at the same time, and all of them register.
+
+    The order of registration decides, not that of the names: c and b are the founders, and a is left out.
+    """
     with running("bundled") as service, coord.connect(service.endpoint) as client:
         url = run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
         client.put("/_etcd/registry/t/_config/size", "2")
@@ -139,10 +150,12 @@ def dns_server(name: str, records: list[str]) -> Iterator[str]:
 
 
 def test_by_srv_records(four):
+    """A fake DNS server lists the peer ports of three of the four servers."""
     records = [f"0 0 {server.ports[1].number} localhost." for server in four[:3]]
     with dns_server("_etcd-server-shop._tcp.example.com.", records) as resolver:
         flags = ["--discovery-srv=example.com", "--discovery-srv-name=shop", f"--discovery-srv-resolver={resolver}"]
 
+        # The records are for plain HTTP, so a member that advertises HTTPS is refused.
         secure = four[0].peer_url.replace("http", "https")
         check_fails(four[0], "has a different scheme", *flags, f"--initial-advertise-peer-urls={secure}")
 
@@ -155,19 +168,25 @@ def test_mistakes_are_reported_and_add_no_member(four):
     first, second, surplus, _ = four
     with running("bundled") as service:
         flag = "--discovery=" + run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
+
+        # A mistyped token.
         check_fails(first, "size key not found", f"{flag}x")
 
+        # A server that has registered comes back under another name.
         first.start(flags=[flag])
         until(lambda: "1 of 2 members have registered" in first.log(), "it reports what it waits for")
         first.stop()
         check_fails(first, "found duplicate id", flag, "--name=other")
 
+        # A third server finds both places taken, and may not become a proxy.
         start(first, second, flags=[flag])
         check_fails(surplus, "cluster is full", flag, "--discovery-fallback=exit")
 
+        # A member's data directory cannot be used for a proxy.
         second.kill()
         check_fails(second, "belongs to a member", flag, "--proxy=on")
 
+        # A member that has lost its data must not found the cluster again.
         second.lose_data()
         second.start(flags=[flag], wait=False)
         until(lambda: "has not admitted this member" in second.log(), "it to wait for a quorum instead of founding")
@@ -184,6 +203,7 @@ def test_mistakes_are_reported_and_add_no_member(four):
     ],
 )
 def test_invalid_settings(flags, message):
+    """Incomplete or contradictory flags for discovery are rejected while the configuration is parsed."""
     with pytest.raises(ConfigError, match=message):
         configure(flags.split(), {})
 
@@ -197,6 +217,8 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     with running("bundled", flags=["--strict-reconfig-check=false", "--initial-cluster-state=new"]) as old:
         initial = f"--initial-cluster=default={old.peer_url}"
         start(proxy, flags=["--proxy=on", initial, "--proxy-refresh-interval=100"])
+
+        # The proxy does not forward the v3 API.
         assert Call(proxy, "POST", "/v3/maintenance/status", "{}").answer().status == 404
 
         # Replace the only member.
@@ -213,13 +235,18 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     # After a restart, the proxy knows the new member, although its flags name only the old one.
     proxy.stop()
     start(proxy, flags=["--proxy=readonly", initial, "--proxy-refresh-interval=100"])
+
+    # It is now read-only, so it refuses the PUT. The 404 comes from the member, which has no such key.
     assert [keys(proxy, method, "/a").status for method in ("PUT", "GET")] == [501, 404]
+
+    # A foreign host name, as in a DNS rebinding attack, is refused.
     assert Call(proxy, "GET", "/v2/keys", "", {"Host": "rebound.example"}).answer().status == 421
 
     with closing(Call(proxy, "GET", "/v2/keys/a?wait=true")):
         assert get(new, "/v2/stats/store").json["watchers"] == 1
     until(lambda: not get(new, "/v2/stats/store").json["watchers"], "the watcher ends with its client")
 
+    # No member is left to forward to.
     new.kill()
     assert keys(proxy, "GET", "/a").status == 502
 
@@ -235,6 +262,10 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
 
 @pytest.mark.slow
 def test_the_proxy_avoids_failed_members_and_never_repeats_a_write(four):
+    """Each POST to /jobs appends an entry, so a repeated write would show as a second one.
+
+    `chosen()` is the member that the proxy tries first.
+    """
     proxy = four[0]
 
     def chosen() -> ServerProcess:

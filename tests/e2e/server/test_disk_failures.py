@@ -1,4 +1,11 @@
-"""When a disk fails or fills up, no acknowledged write is lost and the failure is reported."""
+"""When a disk fails or fills up, no acknowledged write is lost and the failure is reported.
+
+`run.start()` starts a server that writes to itself continuously; with ``--once`` it only reports what it recovered, and
+exits. `wait()` and `kill()` return what that process reported. `run.check` records the writes that it acknowledged, and
+raises if it had lost earlier ones. `run.finish()` restarts the server without faults for the same check.
+
+A fault such as "write:150:EIO" makes the 150th such call fail with that error. With "150+", all later ones fail too.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +47,7 @@ def campaign(path: Path, *options: str, replay: bool = True) -> Campaign:
 
 @pytest.mark.parametrize("fault", ["fdatasync:150:EIO", "write:150:EIO", "write:150+:ENOSPC"])
 def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_path: Path, fault: str) -> None:
+    """The log fails after many successful writes. The server must exit, and keep all that it acknowledged before."""
     run = campaign(tmp_path)
     life = run.start(COORD_FILES_FAULT=fault).wait()
 
@@ -55,6 +63,7 @@ def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_
 
 @pytest.mark.parametrize("fault", ["fdatasync:2:EIO", "fdatasync:3:EIO"], ids=["first-entry", "publication"])
 def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: Path, fault: str) -> None:
+    """An early sync of the log fails, before the server is ready. The user gets the cause, and no traceback."""
     arguments = ["--data-dir", str(tmp_path / "data"), "--listen-client-urls", f"unix://{tmp_path}/s"]
 
     result = subprocess.run(
@@ -74,6 +83,10 @@ def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: 
 
 
 def test_a_full_disk_under_the_log_refuses_writes_and_raises_the_alarm(tmp_path: Path) -> None:
+    """The log uses small files, so it soon needs a fifth one, for which there is no space.
+
+    The server keeps running but refuses writes, and its alarm is still set after a restart.
+    """
     run = campaign(tmp_path, *SMALL_SEGMENTS)
     child = run.start(COORD_FILES_FAULT="preallocate:5+:ENOSPC")
     assert child.wait_until(refused_for_space), child.kill().errors
@@ -87,6 +100,7 @@ def test_a_full_disk_under_the_log_refuses_writes_and_raises_the_alarm(tmp_path:
 
 
 def test_a_full_disk_under_the_database_refuses_writes_and_loses_nothing(tmp_path: Path) -> None:
+    """The database soon reports a full disk, while the log can still be written."""
     run = campaign(tmp_path, *SMALL_SEGMENTS)
     child = run.start(COORD_FILES_FAULT="database:4+:ENOSPC")
     assert child.wait_until(refused_for_space), child.kill().errors
@@ -111,11 +125,13 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_disk_that_really_fills_up(small_disk: Path) -> None:
+    """No fault is injected: the server fills a file system of 12 MiB, and must then refuse writes."""
     run = campaign(small_disk, "--segment-size", str(1 << 20))
     child = run.start()
     assert child.wait_until(refused_for_space), child.kill().errors
     run.check(child.kill())
 
+    # With more space, the server starts with its alarm and all acknowledged writes.
     subprocess.run(["mount", "-o", "remount,size=64m", str(small_disk)], check=True)
     again = run.start("--once").wait()
     assert again.recovered is not None
@@ -133,7 +149,10 @@ LmdbBackend.open(RealFiles(), pathlib.Path(sys.argv[1]))
 
 
 def test_a_full_disk_does_not_kill_a_process_that_creates_a_database(small_disk: Path) -> None:
-    """A member does this to receive a snapshot."""
+    """Creating a database on a full disk must raise an error, and not end the process with a signal.
+
+    A member creates one to receive a snapshot. Here, a file of 13 MiB fills the disk of 12 MiB first.
+    """
     with pytest.raises(OSError, match="No space"):
         (small_disk / "other").write_bytes(bytes(13 << 20))
 

@@ -7,6 +7,10 @@ a power failure. Mode "torn" keeps parts of it.
 `COORD_KILLS=50 pytest tests/e2e/server/test_durability.py` kills the server fifty times in each mode, and members of a
 cluster as often; the default is five. A failure prints its seed, and `COORD_SEED=…` reproduces it as far as timing
 allows.
+
+`Campaign.kill_once` starts the server, kills it, and raises `Loss` if it had started without a write that was
+acknowledged earlier. `survive` repeats that. With `replay=True`, the recovered state must also equal the result of
+applying the whole log to an empty store.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ def survive(campaign: Campaign, kills: int) -> None:
 
 @pytest.mark.parametrize("mode", ["real", "lossy", "torn"])
 def test_nothing_acknowledged_is_lost_and_the_state_is_what_the_log_says(tmp_path: Path, mode: str) -> None:
+    """The server never purges its log here, so the state after each kill can be compared with a replay of it."""
     print(f"seed {SEED}")
     environment = {
         "real": {},
@@ -62,12 +67,15 @@ def test_nothing_acknowledged_is_lost_and_the_state_is_what_the_log_says(tmp_pat
     campaign = Campaign(tmp_path / "data", WHOLE_LOG, environment, replay=True, seed=SEED)
     survive(campaign, KILLS)
     print(f"{campaign.acknowledged} acknowledged, {campaign.torn} torn writes repaired")
+
+    # Only a long run can be expected to tear a write.
     assert mode != "torn" or campaign.torn or KILLS < 30, "no write was torn: this proved nothing"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["real", "lossy"])
 def test_nothing_acknowledged_is_lost_while_the_log_is_purged_and_compacted(tmp_path: Path, mode: str) -> None:
+    """With `PURGED_LOG`, the server often deletes old parts of its log, so recovery depends on the database too."""
     print(f"seed {SEED}")
     environment = {"COORD_FILES": "lossy"} if mode == "lossy" else {}
     survive(Campaign(tmp_path / "data", PURGED_LOG, environment, replay=False, seed=SEED), KILLS)
@@ -85,6 +93,7 @@ def test_nothing_acknowledged_is_lost_while_the_log_is_purged_and_compacted(tmp_
     ids=["wal-fdatasync", "dir-fsync", "backend-sync", "purge-before-sync"],
 )
 def test_the_checker_catches_a_missing_sync(tmp_path: Path, defect: dict[str, str], options: list[str]) -> None:
+    """Shows that the tests above can fail: with one sync left out, twelve simulated power failures must lose data."""
     environment = {"COORD_FILES": "lossy", **defect}
     campaign = Campaign(tmp_path / "data", options, environment, replay=False, seed=SEED)
 
@@ -108,6 +117,10 @@ def write_unique_keys(endpoint: str, acknowledged: list[bytes], stop: threading.
 @pytest.mark.slow
 @pytest.mark.timeout(300 + 60 * KILLS)
 def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_are_killed() -> None:
+    """Two threads write unique keys to each of three members, while members are killed and restarted.
+
+    In the end, every acknowledged key exists and all members have the same hash.
+    """
     rng = random.Random(SEED)
     acknowledged = list[bytes]()
     with running_cluster("bundled", flags=[*QUICK, "--snapshot-count=200"]) as members:

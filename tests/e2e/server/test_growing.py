@@ -1,4 +1,8 @@
-"""A single server grows into a cluster under write load, using etcd's documented etcdctl commands."""
+"""A single server grows into a cluster under write load, using etcd's documented etcdctl commands.
+
+`peers=True` opens a server's peer port, although its flags name no cluster. An `EmbeddedServer` runs in the test's
+process and has no peer port.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,11 @@ def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
 
 @pytest.mark.real_etcd
 def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
+    """Two members are added, and then the leader is killed and restarted.
+
+    Meanwhile, four recorders use two keys, whose histories must be linearizable. A writer puts new keys under kept/,
+    and every member must have those that were acknowledged.
+    """
     with (
         ServerProcess("bundled", peers=True) as first,
         ServerProcess("bundled") as second,
@@ -89,6 +98,10 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
 
 
 def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() -> None:
+    """`coord member add` adds a learner, and promotes it only once it has caught up.
+
+    Adding a voter at a wrong address to a cluster of one would leave it without a majority.
+    """
     with ServerProcess("bundled", peers=True) as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=first"])
         member = ("--endpoints", first.endpoint, "--command-timeout", "2", "member")
@@ -102,6 +115,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
             with coord(*member, "remove", f"{wrong.id:x}") as removed:
                 assert removed.wait_for_exit() == 0, removed.text
 
+            # This member starts with the flags that the command prints, and the command then promotes it.
             with coord(*member, "add", second.peer_url) as added:
                 added.wait_for("waiting until it has caught up")
                 [flags] = re.findall("start it with (.*)", added.stdout.text)
@@ -118,6 +132,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
 
 
 def test_a_server_without_a_peer_listener_refuses_new_members() -> None:
+    """A new member could never reach this server, so the error names the flag that opens a peer port."""
     with (
         EmbeddedServer() as server,
         Client(server.url) as client,

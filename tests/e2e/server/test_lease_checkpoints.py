@@ -1,4 +1,8 @@
-"""Leader changes and restarts neither extend long leases nor shorten renewed ones."""
+"""Leader changes and restarts neither extend long leases nor shorten renewed ones.
+
+A new leader normally resets every lease to its full TTL. With `FLAGS`, the leader stores the remaining time every
+second (a checkpoint), and its successor continues from there.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,10 @@ def endpoints(members: list[ServerProcess]) -> str:
 
 
 def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
+    """A lease of 600 s has run for 10 s when its leader is killed. It must stay below 595 s, not return to 600 s.
+
+    The margin allows for the age of the last checkpoint and for rounding.
+    """
     with running_cluster("bundled", flags=FLAGS) as members, Client(endpoints(members), timeout=20) as client:
         lease = client.lease.grant(TTL).id
         until(lambda: remaining(members, lease) <= TTL - USED, "some of the lease to pass", 30)

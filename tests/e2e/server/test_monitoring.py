@@ -1,4 +1,8 @@
-"""Probes and metrics of a cluster, and the alert rules in deploy/."""
+"""Probes and metrics of a cluster, and the alert rules in deploy/.
+
+`members` is a cluster of two, with backups and a peer certificate, so that the metrics for those exist too.
+`fetch(address, path)` returns the status and the body of an HTTP response.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +40,11 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ServerPro
 
 
 def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
+    """An alert rule with a misspelled metric or label would silently never fire."""
     with coord.connect(members[0].endpoint) as client:
         client.put("key", "value")
 
+    # Wait for the metric about peers, which needs a first measurement.
     measured = re.compile(r"^etcd_network_peer_round_trip_time_seconds_count\{To=\S+ [1-9]", re.M)
     until(lambda: measured.search(fetch(members[0].target, "/metrics")[1]), "a round trip is measured")
     page = fetch(members[0].target, "/metrics")[1]
@@ -46,6 +52,8 @@ def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
     # Each metric in a rule exists, and has the labels that the rule uses.
     for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]:
         labels = set(re.findall(r"\$labels\.(\w+)", str(rule)) + re.findall(r'(\w+)[=!]~?=?"', rule["expr"]))
+
+        # Prometheus itself adds the metric "up" and the labels "job" and "instance".
         for name in set(re.findall(r"(\w+)\{", rule["expr"])) - {"up"}:
             sample = re.search(rf"^{name}[{{ ].*", page, re.M)
             assert sample, name
@@ -53,6 +61,7 @@ def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
 
 
 def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess]) -> None:
+    """Prometheus's own checker reads the alert rules and a member's /metrics page."""
     if shutil.which("promtool") is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no promtool: apt-get install prometheus")
 
@@ -64,6 +73,7 @@ def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess
 
 
 def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: list[ServerProcess]) -> None:
+    """Both members are killed, and only one restarts. Its probes respond on the metrics port and the client port."""
     first, second = members
     for member in members:
         member.kill()
@@ -92,6 +102,7 @@ def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: 
             assert read.done() is False
             assert settings.done() is False
 
+            # With a quorum, both are answered. The fourth byte of an HTTP/2 frame is its type.
             second.start()
             assert read.result()[0] == 200
             assert settings.result()[3] == SETTINGS

@@ -1,4 +1,8 @@
-"""Three members and three applications in network namespaces, between which packets are silently dropped."""
+"""Three members and three applications in network namespaces, between which packets are silently dropped.
+
+Each application keeps using a lock, an election and a queue, reads and writes keys, and prints what it observes.
+`site.wait_for_writes()` fails unless the lock's holder and the election's leader each write again.
+"""
 
 from __future__ import annotations
 
@@ -168,6 +172,10 @@ def check_queue(site: Site) -> None:
 
 
 def test_the_majority_keeps_working_and_no_guarantee_is_broken(tmp_path: Path) -> None:
+    """Applies each partition in `FAULTS` and heals it. Those that leave a majority also wait for writes meanwhile.
+
+    Afterwards, the applications' records must show no lost job, no two owners at once, no lost write and no stale read.
+    """
     with Host(tmp_path) as host:
         site = Site(host)
         site.wait_for_writes()
@@ -184,6 +192,7 @@ def test_the_majority_keeps_working_and_no_guarantee_is_broken(tmp_path: Path) -
             app.kill()
             app.wait_for_exit()
 
+        # Read what the owners really stored, and let `doctor` compare the members' hashes.
         dump = site.members[0].run(sys.executable, "-c", DUMP, ENDPOINTS, *KINDS)
         assert dump.returncode == 0, dump.stderr
         stored, differences = json.loads(dump.stdout)

@@ -1,6 +1,12 @@
 """The procedures in docs/operations: replacing, adding and removing members, restoring, and recovering.
 
 The commands are taken from the pages, and the data directory from deploy/. Each machine has its own root directory.
+
+A `Machine` is a server process with such a directory. `machines` are five of them, named a to e and not started;
+`three` are the first three, running as a cluster. `documented(page, heading)` returns a guide's commands, and
+`machine.shell` runs one and asserts its exit status. `check_start_fails` asserts that the server exits with a message.
+`losing_nothing` writes and holds a lock during its block, and then asserts that both survived and that all members vote
+and have the same data.
 """
 
 from __future__ import annotations
@@ -136,6 +142,7 @@ def losing_nothing(machines: list[Machine]) -> Iterator[None]:
 
 
 def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
+    """Each member in turn restarts with its usual flags and no data. It must rejoin without any further command."""
     [move_aside] = documented("cluster.md", "Replace a member")
     with losing_nothing(three):
         for machine in three:
@@ -163,6 +170,7 @@ def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: li
     first.shell(update)
     new.wait_ready(PATIENCE)
 
+    # When it then loses its data, its flags still list the old address. The error says so, and the fix works.
     new.kill()
     new.lose_data()
     new.check_start_fails("put its new peer URL into --initial-cluster")
@@ -173,6 +181,7 @@ def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: li
 
 
 def test_one_member_grows_to_five(machines: list[Machine]) -> None:
+    """Four servers join a single one at the same time, with nothing but --join. The founder then loses its data."""
     [command] = documented("cluster.md", "Add a member")
     assert {"--join", DATA_DIR} < set(shlex.split(command))
     first, *others = machines
@@ -190,6 +199,7 @@ def test_one_member_grows_to_five(machines: list[Machine]) -> None:
 
 
 def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certificate(machines: list[Machine]) -> None:
+    """Each refusal must be explained in the log of the server that tries to join. The first member is named "a"."""
     first, second, namesake, *_ = machines
     first.start()
     second.flags.append(f"--join={first.peer_url}")
@@ -216,6 +226,7 @@ def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certif
 
 
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
+    """All three members stop, and a snapshot is restored on only the first. The other two start empty and copy it."""
     move_aside, restore = documented("backups.md", "Restore a snapshot")
     first, second, forgotten = three
 
@@ -226,6 +237,8 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
 
         for machine in three:
             machine.kill()
+
+        # A restore does not overwrite existing data. The third member's data is left in place by mistake.
         assert "not empty" in first.shell(restore, status=1)
         for machine in (first, second):
             machine.shell(move_aside)
@@ -247,9 +260,12 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
         began = time.time()
         start(three)
 
+        # A client of the old cluster is told of the restore once, and then reads the snapshot's value.
         with pytest.raises(ClusterReset):
             client.get("key")
         assert client.range("key").items[0].value == b"saved"
+
+        # Revisions jump past the current time in microseconds, so none that a client has seen is used again.
         assert client.put("key", "new").revision > began * 1e6
         with pytest.raises(Compacted):
             client.get("key", revision=saved)
@@ -258,6 +274,7 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
 
 
 def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]) -> None:
+    """--data-dir points one level above or below the real directory. Starting empty would look like a loss of data."""
     machine = machines[0]
     machine.peers = False
     machine.start().stop()
@@ -268,6 +285,7 @@ def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]
 
 
 def test_a_survivor_is_recovered(three: list[Machine]) -> None:
+    """Two of three members lose their data. `coord recover` on the third starts a new cluster, which they join."""
     [recover] = documented("cluster.md", "Recover from quorum loss")
     survivor = three[0]
     with survivor.connect() as client:
@@ -306,10 +324,16 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
         found = client.range("key")
     assert found.items[0].value == b"acknowledged"
     assert found.header.cluster_id != before.cluster_id
+
+    # Revisions jump by a billion, because clients may have seen some that the survivor lacks.
     assert found.header.revision > before.revision + 10**9
 
 
 def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
+    """A server starts five times, with or without the flag, and never loses a key.
+
+    A flag that was left in the configuration must not found a new cluster at every restart.
+    """
     machine = machines[0]
     machine.peers = False
     machine.flags.append(f"--wal-dir={machine.home}/wal")

@@ -1,4 +1,9 @@
-"""The server as a process: exit codes, messages, signals, addresses, readiness."""
+"""The server as a process: exit codes, messages, signals, addresses, readiness.
+
+`server` is a bundled server that has not started yet. Its `stop()` sends SIGTERM and returns the exit status, which is
+-SIGTERM after a clean stop. `run` runs another server until it exits. `call` sends one gRPC request; a status with a
+`leader` shows that the server works.
+"""
 
 from __future__ import annotations
 
@@ -91,6 +96,7 @@ def test_a_taken_port_ends_the_second_server_with_a_clear_error(server: ServerPr
 
 
 def test_the_lines_that_tools_wait_for_come_in_order(server: ServerProcess) -> None:
+    """Tools that were written for etcd wait for these messages, so they have etcd's wording and JSON fields."""
     server.start()
     assert server.stop() == -signal.SIGTERM
 
@@ -111,6 +117,7 @@ def test_the_lines_that_tools_wait_for_come_in_order(server: ServerProcess) -> N
 
 
 def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path) -> None:
+    """Everything goes to the file, and nothing to stderr. The one warning is about serving clients without TLS."""
     server.start(flags=[f"--log-outputs={tmp_path}/log", "--log-level=warn"])
     server.stop()
     assert server.log() == ""
@@ -119,6 +126,7 @@ def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path)
 
 @pytest.mark.real_time("an idle watch must not use up the grace period for proposals")
 def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(server: ServerProcess) -> None:
+    """A client keeps a watch open, and would never close it. The server must end the stream itself in order to stop."""
     server.start()
     requests = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k")).SerializeToString()
     done = threading.Event()
@@ -144,6 +152,7 @@ def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(se
 
 
 def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess) -> None:
+    """Eight threads write until the server stops. Each gets UNAVAILABLE, and a restart finds every acknowledged key."""
     server.start()
     acknowledged: list[list[bytes]] = [[] for _ in range(8)]
     refused: list[grpc.RpcError] = []
@@ -172,12 +181,15 @@ def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess)
     assert {error.code() for error in refused} == {grpc.StatusCode.UNAVAILABLE}
 
     server.start()
+
+    # This range means all keys.
     found = call(server.target, methods.KV_RANGE, rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
     kept = {kv.key for kv in found.kvs}
     assert {key for keys in acknowledged for key in keys} <= kept
 
 
 def test_a_second_signal_ends_the_process_immediately(server: ServerProcess) -> None:
+    """The first signal begins a clean stop, which the second cuts short. Either of them may be handled first."""
     server.start()
 
     # While the process is paused, both signals become pending together.
@@ -191,6 +203,7 @@ def test_a_second_signal_ends_the_process_immediately(server: ServerProcess) -> 
 
 
 def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None:
+    """With --ready-fd, the server writes to a pipe of its parent. A request right after that must succeed."""
     port = Port()
     url = f"http://127.0.0.1:{port.number}"
     read, write = os.pipe()
@@ -214,6 +227,7 @@ def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("kind", ["file", "abstract"])
 def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) -> None:
+    """The test plays systemd by listening on NOTIFY_SOCKET. A name that starts with "@" is an abstract socket."""
     name = f"{tmp_path}/notify"
     reported = {"NOTIFY_SOCKET": name if kind == "file" else f"@{name}"}
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ServerProcess("bundled", env=reported) as server:
@@ -229,6 +243,10 @@ def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) ->
 
 
 def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An application that runs under systemd starts and stops servers of its own, in both possible ways.
+
+    If they inherited NOTIFY_SOCKET, systemd would take their messages for the application's.
+    """
     monkeypatch.setenv("NOTIFY_SOCKET", f"{tmp_path}/notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"{tmp_path}/notify")
@@ -239,6 +257,7 @@ def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, m
         local.ensure(SECONDS)
         assert local.stop()
 
+        # No message has arrived.
         with pytest.raises(BlockingIOError):
             systemd.recv(100, socket.MSG_DONTWAIT)
 
@@ -247,6 +266,7 @@ def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, m
 
 
 def test_a_socket_that_a_killed_server_left_is_taken_over(tmp_path: Path) -> None:
+    """SIGKILL leaves the file of a Unix socket behind, which must not prevent the next start."""
     path = tmp_path / "s"
     with ServerProcess("bundled", client_url=f"unix://{path}") as server:
         server.start()
@@ -258,6 +278,7 @@ def test_a_socket_that_a_killed_server_left_is_taken_over(tmp_path: Path) -> Non
 
 
 def test_a_socket_in_use_is_not_taken_over(tmp_path: Path) -> None:
+    """A second server is given the Unix socket of a running one. It fails, and the first is still reachable there."""
     path = tmp_path / "s"
     with ServerProcess("bundled", client_url=f"unix://{path}") as first:
         first.start()
@@ -278,6 +299,7 @@ def test_several_addresses_are_served(tmp_path: Path) -> None:
 
 
 def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
+    """The server starts instead of failing on its own port, and logs one listener."""
     server.start(flags=[f"--listen-client-urls={server.endpoint},{server.endpoint}"])
     assert server.log().count("serving client traffic insecurely") == 1
 
@@ -286,6 +308,7 @@ def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
 
 
 def test_a_connection_or_a_lease_prevents_the_idle_stop(server: ServerProcess) -> None:
+    """The server should exit after 0.3 s of idleness. Each sleep is five times as long."""
     server.start(flags=["--idle-stop=0.3"])
 
     with socket.create_connection(("127.0.0.1", server.ports[0].number)):
@@ -296,6 +319,7 @@ def test_a_connection_or_a_lease_prevents_the_idle_stop(server: ServerProcess) -
     time.sleep(1.5)
     assert server.running, "the server stopped although it has a lease"
 
+    # Once the lease has expired too, the server exits by itself.
     assert server.process is not None
     assert server.process.wait(SECONDS) == 0
 
@@ -304,6 +328,7 @@ def test_a_connection_or_a_lease_prevents_the_idle_stop(server: ServerProcess) -
 
 
 def test_a_failed_start_leaves_a_log_that_says_why(tmp_path: Path) -> None:
+    """The data directory is a regular file, so the server cannot use it."""
     (tmp_path / "file").write_text("no directory")
     with ServerProcess("bundled", data_dir=tmp_path / "file") as server:
         with pytest.raises(ServerFailed):

@@ -2,6 +2,9 @@
 
 The files from "Behind a proxy" in docs/guides/client.md run in front of a cluster. The other tests use the
 settings in proxies.py.
+
+`proxied(proxy, server, folder)` runs a proxy in front of a server and yields its URL. The proxy "etcd" is etcd's gRPC
+proxy, "gateway" and "grpc-proxy" are coord's, and `CONFIGURED` are the other three.
 """
 
 from __future__ import annotations
@@ -72,6 +75,10 @@ async def use_leases_and_watches(client: Any, name: str, direct: coord.Client, t
     [("etcd", ETCD), ("grpc-proxy", ETCD), *((proxy, "bundled") for proxy in ("etcd", "gateway", *CONFIGURED))],
 )
 def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path: Path) -> None:
+    """A blocking and an asyncio client each hold a lock and a registration for longer than the TTL, and watch a key.
+
+    Both need long-lived streams, which a proxy could buffer or cut. The checks are in `use_leases_and_watches`.
+    """
     ttl = 6 if proxy == "etcd" else 2  # etcd's proxy delays a renewal by up to a third of the TTL plus 0.5 s
 
     with make_server(kind) as server, proxied(proxy, server.start(), tmp_path) as url:
@@ -87,6 +94,7 @@ def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path
 
 @pytest.mark.slow
 def test_the_documented_files_serve_through_a_rolling_restart(tmp_path: Path) -> None:
+    """Three proxies run with the guide's files. Each member stops in turn, and locks must work through each proxy."""
     with running_cluster("bundled") as members, ExitStack() as stack:
         clients = {}
         for proxy in CONFIGURED:
@@ -120,7 +128,11 @@ def test_etcds_proxy_resumes_a_watch_after_a_restart_of_the_server(tmp_path: Pat
 
 
 def test_a_write_is_not_sent_while_a_proxy_has_no_server(api: Api) -> None:
-    """Otherwise the call would fail immediately with an unknown outcome."""
+    """A fake proxy answers every request with 502, as nginx does when its server is down.
+
+    The put must raise `Unavailable` like the get, which means that it was not applied. Had the client sent it, it would
+    fail immediately with an unknown outcome.
+    """
     proxy = ScriptedServer(Connection.bad_gateway)
     try:
         with api.connect(proxy.address) as client:

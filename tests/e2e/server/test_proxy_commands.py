@@ -1,4 +1,8 @@
-"""`coord gateway start` and `coord grpc-proxy start` in front of real members. Recipes are in test_proxies.py."""
+"""`coord gateway start` and `coord grpc-proxy start` in front of real members. Recipes are in test_proxies.py.
+
+`proxy(kind, endpoints, *flags)` runs one of the two commands and yields its address. The gateway forwards TCP
+connections, and the gRPC proxy forwards calls. `watchers(server)` is the number of watches that a member has.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,10 @@ def watchers(server: ServerProcess) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", READY)
 def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> None:
+    """coord's client and etcdctl watch a key through the proxy. The member with most watches is frozen, later killed.
+
+    After each fault, the key is set to the signal's name through another member.
+    """
     with (
         running_cluster("bundled") as members,
         proxy(kind, ",".join(member.target for member in members), "--retry-delay=200ms") as address,
@@ -87,12 +95,14 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
 
 @pytest.mark.parametrize("kind", READY)
 def test_a_proxy_refuses_its_own_address_in_any_spelling(kind: str) -> None:
+    """The endpoint is the proxy's own address, written as "localhost". It would forward to itself forever."""
     with subprocesses.coord(kind, "start", "--endpoints=localhost:1", "--listen-addr=127.0.0.1:1") as refused:
         assert refused.wait_for_exit(PATIENCE) == 1
         assert refused.printed_at("--endpoints contains --listen-addr")
 
 
 def test_more_watches_than_one_connection_to_the_member_allows() -> None:
+    """The member allows 1010 streams on a connection, so the proxy needs a second one for the last of 1020 watches."""
     with (
         running("bundled", flags=["--max-concurrent-streams=1010"]) as server,
         proxy("grpc-proxy", server.endpoint) as address,
@@ -106,6 +116,7 @@ def test_more_watches_than_one_connection_to_the_member_allows() -> None:
 
 
 def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
+    """Clients of the proxy see only the keys under in/, without that prefix. The key "out" must stay out of reach."""
     with (
         running("bundled") as server,
         proxy("grpc-proxy", server.endpoint, "--namespace", "in/") as address,
@@ -121,8 +132,11 @@ def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
         assert ctl("get", "", "--from-key").split() == ["a", "1"]
         assert ctl.start("watch", "", "--prefix", "--rev=1").wait_lines(3) == ["PUT", "a", "1"]
         assert "attached keys([a])" in ctl("lease", "timetolive", lease, "--keys")
+
+        # The proxy lists its own address, so that clients do not bypass it.
         assert json.loads(ctl("member", "list", "-w=json"))["members"][0]["clientURLs"] == [f"http://{address}"]
 
+        # A request to etcd's Lock service for "lock" waits for the holder of "in/lock".
         lock = channel.unary_unary(methods.LOCK.path, methods.LOCK.request.SerializeToString)
         with direct.lock("in/lock", ttl=600):
             waiting = lock.future(lock_pb2.LockRequest(name=b"lock", lease=int(lease, 16)))
@@ -130,6 +144,8 @@ def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
             until(lambda: direct.get(key), "it waits")
             waiting.cancel()
             until(lambda: not direct.get(key), "it has given up")
+
+        # The server's timestamps of events reach a client of the proxy too.
         with connect(address) as proxied:
             assert {event.clock for event in proxied.history("lock").events} == {"server"}
 
@@ -138,6 +154,7 @@ def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
 
 
 def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
+    """`one` and `two` are anonymous clients of the proxy, and `direct` bypasses it."""
     with (
         running("bundled", flags=["--bcrypt-cost=4"]) as server,
         proxy("grpc-proxy", server.endpoint, "--cache-ttl=1h") as address,
@@ -159,6 +176,8 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
         one.put("key")
         assert two.get("key", serializable=True)
 
+        # With authentication, what root has read or watches must reach neither the guest, who has no role, nor an
+        # anonymous client.
         for user in ("root", "guest"):
             one.auth.add_user(user, "secret")
         one.auth.grant_role("root", "root")
@@ -180,6 +199,7 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
 
 
 def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_path: Path) -> None:
+    """A client reaches the server through the gRPC proxy and then the gateway. Without a certificate, it is refused."""
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
     serving = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}"]
@@ -197,6 +217,7 @@ def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_
         with connect(f"https://{address}", tls=Tls(ca=authority.ca)) as stranger, pytest.raises(CoordError):
             stranger.get("key", timeout=1)
 
+    # The proxy refuses to call with a certificate that has a common name: every client could act as that user.
     with subprocesses.coord("grpc-proxy", "start", f"--cert={cert}", f"--key={key}") as named:
         assert named.wait_for_exit(PATIENCE) == 1
         assert named.printed_at("cert has non empty Common Name")

@@ -1,4 +1,10 @@
-"""A server with ``--require-auth`` serves only root's certificate while authentication is disabled."""
+"""A server with ``--require-auth`` serves only root's certificate while authentication is disabled.
+
+`server` is such a server, with authentication still disabled. The users root and shop have certificates: `server.root`
+is a client, and `server.channel(user)` and `server.http(user, path)` make raw gRPC and HTTP requests. `server.enable()`
+gives both users the root role and enables authentication. `REFUSAL` is the gRPC status that says that only root is
+served.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +76,7 @@ def server(tmp_path: Path) -> Iterator[Secured]:
 
 
 def test_every_api_serves_only_root(server: Secured) -> None:
+    """shop is refused by every gRPC method and by the HTTP APIs, but may use the probes and the metrics."""
     shop = server.channel("shop")
     for path in (*methods.METHODS, HEALTH_CHECK):
         call = shop.unary_stream(path)(b"", timeout=PATIENCE)
@@ -84,12 +91,17 @@ def test_every_api_serves_only_root(server: Secured) -> None:
 
     assert {server.http("shop", path).status for path in ("/health", "/readyz", "/metrics")} == {200}
 
+    # With authentication, shop is served. The JSON gateway does not take the user from the certificate.
     server.enable()
     assert shop.unary_unary(methods.STATUS.path)(b"", timeout=PATIENCE)
     assert b"user name is empty" in server.http("root", "/v3/kv/range", '{"key": "aw=="}').read()
 
 
 def test_disabling_authentication_ends_the_streams_of_other_users(server: Secured) -> None:
+    """root opens a watch, and shop opens a watch, a keep-alive stream and a v2 watch.
+
+    Once authentication is off, only root may see the next write. All three streams of shop must end.
+    """
     server.enable()
     watch = rpc_pb2.WatchRequest(create_request={"key": b"k"}).SerializeToString()
 
@@ -113,6 +125,10 @@ def test_disabling_authentication_ends_the_streams_of_other_users(server: Secure
 
 @pytest.mark.slow
 def test_a_client_skips_a_cluster_that_was_founded_by_accident(server: Secured) -> None:
+    """A second, empty server with the same CA is among shop's endpoints, like a member that lost its data.
+
+    Its authentication is disabled, so it refuses shop, and every write goes to the real cluster.
+    """
     server.enable()
 
     accident = Secured(server.authority, server.stack)

@@ -1,4 +1,10 @@
-"""A cluster from `coord cluster init` on loopback, on both servers, and the ``file://`` URLs of its users."""
+"""A cluster from `coord cluster init` on loopback, on both servers, and the ``file://`` URLs of its users.
+
+`prod` is the folder that the command created for three running members, a, b and c. It has a subfolder with the
+certificate and the endpoints of each user: root, and shop, who may use only the keys under shop/. The fixture `shop` is
+the URL of that user's folder. The key "outside" exists too. `run_cli` returns the exit code, stdout and stderr of a
+`coord` command.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +77,7 @@ def shop(prod: Path) -> str:
 
 @pytest.mark.parametrize("name", [name for name in EXAMPLES if name.startswith("_blocking")])
 def test_every_recipe_works_within_the_prefix(name: str, shop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the examples from the blocking API's docstrings as shop. A key outside the namespace would be denied."""
     arguments = f"{shop!r}, namespace='shop/{name}/', timeout={PATIENCE}"
     examples = [
         doctest.Example(example.source.replace('"memory://"', arguments), example.want) for example in EXAMPLES[name]
@@ -79,6 +86,7 @@ def test_every_recipe_works_within_the_prefix(name: str, shop: str, monkeypatch:
 
 
 def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
+    """The namespace is misspelled as shpo/, so a put, a lock and a watch all fall outside the user's prefix."""
     with coord.connect(shop, namespace="shpo/", timeout=PATIENCE) as client:
         with pytest.raises(PermissionDenied, match="for user shop on shpo/apples") as denied:
             client.put("apples", "1")
@@ -93,10 +101,16 @@ def test_a_denial_names_the_user_and_the_keys(shop: str) -> None:
 
 
 def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Repeating the command or finishing an interrupted one succeeds, and keeps the existing private key.
+
+    It fails if it would have to change the prefix of a role or the roles of a user.
+    """
+
     def add(name: str, prefix: str) -> tuple[int, str]:
         code, _, err = run_cli(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
         return code, err
 
+    # "interrupted" has only its role so far, and "admin" was created by other means.
     with coord.connect((prod / "root").as_uri(), timeout=PATIENCE) as root:
         root.auth.add_role("interrupted")
         root.auth.add_user("admin")
@@ -113,6 +127,7 @@ def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys:
 
 
 def test_add_user_warns_of_an_overlap(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The second prefix lies inside the first, and the third contains both. Each overlap gets one warning."""
     for name, prefix, overlaps in (("middle", "x/y/", 0), ("inner", "x/y/z/", 1), ("outer", "x/", 2)):
         code, _, err = run_cli(capsys, TIMEOUT, "cluster", "add-user", str(prod), name, "--prefix", prefix)
         assert code == 0, err
@@ -123,9 +138,11 @@ def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Pat
     copy = shutil.copytree(prod, tmp_path / "prod")
     add = (TIMEOUT, "cluster", "add-user", str(copy), "shop", "--prefix=shop/")
 
+    # The variable names a dead address, so the command succeeds only if it ignores it.
     monkeypatch.setenv("COORD_ENDPOINTS", "http://127.0.0.1:1")
     assert run_cli(capsys, *add)[0] == 0
 
+    # Now root's folder names a dead address. The option overrides it, but is not saved in the user's folder.
     reachable = json.loads((prod / "root/client.json").read_text())["endpoints"][0]
     (copy / "root/client.json").write_text(json.dumps({"endpoints": ["https://127.0.0.1:1"], "namespace": ""}))
     assert run_cli(capsys, *add, f"--endpoints={reachable}")[0] == 0
@@ -133,6 +150,8 @@ def test_add_user_takes_endpoints_only_from_the_option(prod: Path, tmp_path: Pat
 
 
 def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: str, tmp_path: Path, capsys) -> None:
+    """`add-user` enables authentication, which opens a cluster to applications. It must not open the wrong one."""
+
     def cluster(verb: str, *arguments: str) -> tuple[int, str]:
         code, _, err = run_cli(capsys, TIMEOUT, "cluster", verb, str(copy), *arguments)
         return code, err
@@ -157,16 +176,21 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
         coord.connect(f"https://{host}", tls=root.tls, timeout=60) as stray,
     ):
         stray.get("ready")
+
+        # The folder's members are in two clusters. The stray one alone lacks three of them.
         assert_refused("different clusters", "--yes")
         assert_refused("not voters: a, b, c", "--yes", f"--endpoints={host}")
 
         for name in "abc":
+            # Once the folder lists only the stray member, the command still needs --yes, because that cluster has no
+            # users.
             assert cluster("remove-member", name, f"--endpoints={host}") == (0, "")
         assert_refused("is new or has lost its users")
         assert cluster("add-user", "bank", "--prefix=bank/", "--yes")[0] == 0
 
 
 def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
+    """With a folder as the endpoint, other variables for credentials are ignored, and such an option is an error."""
     monkeypatch.setenv("COORD_ENDPOINTS", shop)
     for name in ("COORD_USER", "COORD_CACERT", "ETCDCTL_USER"):
         monkeypatch.setenv(name, "must be ignored")
@@ -179,6 +203,7 @@ def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture
         assert client.namespace == b"shop/"
         assert client.range("pears").items[0].text == "7"
 
+    # The console acts as the folder's user only if `certificate_user` allows it.
     for allowed in (False, True):
         with TestClient(Console(certificate_user=allowed, token="t" * 16), "http://localhost") as browser:
             page = browser.get("keys", params={"token": "t" * 16})
@@ -189,6 +214,7 @@ def test_the_folder_is_the_only_setting(shop: str, capsys: pytest.CaptureFixture
 
 @pytest.mark.parametrize("name", ["client.json", "ca.crt", "tls.crt", "tls.key"])
 def test_an_incomplete_folder_is_an_error(prod: Path, name: str, tmp_path: Path) -> None:
+    """One file is deleted from a copy of the user's folder. The error must name it."""
     (shutil.copytree(prod / "shop", tmp_path / "shop") / name).unlink()
     with pytest.raises(UsageError, match=name):
         coord.connect((tmp_path / "shop").as_uri())
@@ -200,11 +226,16 @@ def test_an_incomplete_folder_is_an_error(prod: Path, name: str, tmp_path: Path)
     ids=["configured", "used on import"],
 )
 def test_child_processes_inherit_the_folder(shop: str, on_import: str, in_main: str, tmp_path: Path, monkeypatch):
+    """A program connects with the folder and holds a lock, which three kinds of child process then try to acquire.
+
+    Each must find it "busy". A child that did not inherit the folder would fall back to memory:// and acquire it.
+    """
     check_children(shop, on_import, in_main, "busy " * 3, tmp_path=tmp_path, monkeypatch=monkeypatch)
 
 
 @pytest.mark.real_etcd
 def test_etcdctl_works_with_the_files(prod: Path, shop: str) -> None:
+    """etcdctl uses shop's certificate. It knows no namespace, so it needs the full key."""
     with coord.connect(shop, timeout=PATIENCE) as client:
         client.put("apples", "12")
         options = [f"--endpoints=https://{client.endpoints[0]}", "--cacert=ca.crt", "--cert=tls.crt", "--key=tls.key"]

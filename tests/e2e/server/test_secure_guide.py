@@ -1,4 +1,9 @@
-"""The commands of the guides to a secure cluster, as written, on hosts in network namespaces."""
+"""The commands of the guides to a secure cluster, as written, on hosts in network namespaces.
+
+`site.run` runs shell commands on the operator's host and asserts that they succeed. `guide_command(words)` is the
+guides' block of commands that contains these words. Members are named by letters, so "abc" means three of them. The
+application "shop" holds a lock and keeps writing, which `check_lock_is_held` asserts.
+"""
 
 from __future__ import annotations
 
@@ -202,18 +207,22 @@ def check_lock_is_held(shop: Container) -> None:
 
 
 def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
+    """Sets up a cluster and an application, renews their certificates, and finally deletes the application's role."""
     site.run(guide_command("cluster init"))
     site.start("abc")
     site.wait_for_voters("abc")
 
     site.run(guide_command("cluster add-user"))
     shop = site.start_shop()
+
+    # The application reports its election's leader, its registered address and its setting.
     assert shop.printed_at("uses: b'one' 127.0.0.1:1 debug")
 
     # Without the right kind of certificate, neither port completes a handshake.
     for port, *user in (["2379"], ["2380"], ["2380", "shop"], ["2380", "root"], ["2379", "b"]):
         assert site.python(HANDSHAKE, "a.example.com", port, *user) == "rejected"
 
+    # Another application's user cannot reach the shop's keys.
     site.run(guide_command("cluster add-user").replace("shop", "billing"))
     site.check_locked_out("billing")
 
@@ -233,6 +242,8 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
     site.run(guide_command("cluster renew"))
     for name in (*"abc", "shop"):
         shutil.copy(site.home / "prod" / name / "tls.crt", site.home / "copies" / name)
+
+    # Both ports of b have changed from the one old certificate to the one new certificate.
     assert len(old | serials()) == 2
 
     for name in "ac":  # forces new connections, which use the new certificates
@@ -248,6 +259,11 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
 
 
 def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(site: Site) -> None:
+    """One cluster goes through the guides' procedures, one after another.
+
+    After each, `check_visit(members, n)` runs an application that increments a counter and must get n; it was 1 on the
+    single server. It must also find its setting, and get a lock only once although it asks every member.
+    """
     migrate_from_a_single_server(site)
     site.check_visit("abc", 2)
     replace_the_founders_under_load(site)

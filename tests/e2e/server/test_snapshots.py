@@ -1,6 +1,9 @@
 """Snapshots round-trip between coord and etcd with all keys, leases and users.
 
 SNAPSHOT_KEYS=100000 python -m pytest tests/e2e/server/test_snapshots.py -k back -s      # with more keys
+
+`fill` writes keys, leases and users, and enables authentication. `state_of` returns the revision, the hash, the
+compacted revision, and then the keys, leases, users and roles. `go(name)` is the path of one of etcd's programs.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
     status = "snapshot", "status", tmp_path / "1", "-w", "json"
     assert run(*COORD, *status) == run(etcdutl, *status)  # etcdutl also checks each page of the file
 
+    # etcd restores coord's snapshot to exactly the same state, and adds a user of its own.
     run(etcdutl, "snapshot", "restore", tmp_path / "1", "--data-dir", tmp_path / "etcd")
     with make_server("etcd37", data_dir=tmp_path / "etcd", probe=False) as server:
         assert state_of(server.start()) == expected
@@ -109,6 +113,7 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
         expected = state_of(server)
         run(*COORD, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "2")
 
+    # coord restores etcd's snapshot with the same data. It raises the revision and compacts the history up to it.
     run(*COORD, "snapshot", "restore", tmp_path / "2", "--data-dir", tmp_path / "coord")
     with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
         revision, _, compacted, *data = state_of(server.start())
@@ -119,6 +124,7 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
 
 
 def test_etcd_restores_alarms(tmp_path: Path) -> None:
+    """An alarm for a made-up member 7 is raised on coord. etcd must list it after restoring coord's snapshot."""
     with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
         raw_call(client, methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=7, alarm="NOSPACE"))
         client.maintenance.snapshot(tmp_path / "snapshot")

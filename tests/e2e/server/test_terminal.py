@@ -1,4 +1,8 @@
-"""What the server prints when it is started in a terminal."""
+"""What the server prints when it is started in a terminal.
+
+`start_server` returns the lines that a server writes to stderr until it is ready. A start in a terminal with no setting
+but --data-dir is taken for a person trying it out, and any other start for a deployment.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def start_server(url: str, flags: list[str], variables: dict[str, str], *, termi
 
 
 def test_a_start_without_settings_ends_with_a_plain_line(tmp_path: Path) -> None:
+    """The last line tells the person how to connect, and etcd's warning about the default name is left out."""
     with closing(Port()) as port:
         url = f"http://127.0.0.1:{port.number}"
         lines = start_server(url, [f"--data-dir={tmp_path}/data"], {}, terminal=True)
@@ -70,6 +75,7 @@ def test_a_start_without_settings_ends_with_a_plain_line(tmp_path: Path) -> None
 def test_every_other_start_logs_only_json(
     tmp_path: Path, flags: list[str], variables: dict[str, str], terminal: bool
 ) -> None:
+    """Any setting, or a pipe instead of a terminal, keeps the log as etcd's: JSON, with the warning about the name."""
     with closing(Port()) as port:
         url = f"http://127.0.0.1:{port.number}"
         lines = start_server(url, [f"--data-dir={tmp_path}/data", *flags], variables, terminal=terminal)

@@ -1,4 +1,8 @@
-"""TLS access control: versions, names, revoked certificates and auto-generated certificates."""
+"""TLS access control: versions, names, revoked certificates and auto-generated certificates.
+
+`server` has an https endpoint and has not started yet. `is_served(server, ca, cert)` returns whether a TLS connection
+with that client certificate gets a response. `authority.issue` returns the paths of a new certificate and its key.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +73,10 @@ def server(server_kind: str) -> Iterator[ServerProcess]:
 
 
 def test_clients_need_a_certificate_that_is_allowed(server: ServerProcess, tmp_path: Path) -> None:
+    """The server allows only certificates for good.test that are not revoked, and only TLS 1.3.
+
+    Each of the four refused connections breaks one of these rules, or has no certificate.
+    """
     authority = Authority(tmp_path / "ca")
     good, revoked, other = (
         authority.issue(name, f"subjectAltName=DNS:{host}")
@@ -89,6 +97,7 @@ def test_clients_need_a_certificate_that_is_allowed(server: ServerProcess, tmp_p
 
 
 def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path: Path) -> None:
+    """The server allows at most TLS 1.2 and only AES-128, so a client that insists on AES-256 or TLS 1.3 is refused."""
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
     suites = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_GCM_SHA256"
@@ -101,6 +110,7 @@ def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path:
 
 
 def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
+    """--auto-tls creates a self-signed certificate in the data directory. Its validity is given in years."""
     server.start(flags=["--auto-tls", "--self-signed-cert-validity=3"])
     cert = server.data_dir / "fixtures" / "client" / "cert.pem"
 
@@ -124,6 +134,7 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
 def test_a_client_is_told_that_its_certificate_has_expired(
     server: ServerProcess, server_kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The client's certificate is valid for zero days. A failed call's error and a waiting call's log name the date."""
     authority = Authority(tmp_path / "ca")
     files = authority.issue("shop", days=0)
     pem = tmp_path / "shop.pem"  # one file, so that the certificate and its key are replaced together

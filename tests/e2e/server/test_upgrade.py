@@ -1,4 +1,12 @@
-"""Rolling upgrades from earlier releases, and their clients beside current ones."""
+"""Rolling upgrades from earlier releases, and their clients beside current ones.
+
+`extract` puts an earlier version's code into `tmp_path`, and `ROOT` has the current code. `cluster_of` starts a member
+from each directory, and `restart(member, directory)` switches its version. `mixed_clients` runs an old and a current
+application that compete for the same locks and queue. When its block ends, it asserts that no holders overlapped and
+that each job was handled exactly once.
+
+`PREVIOUS_FORMAT` is a commit with the previous data version, which did not store the times of revisions.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +123,7 @@ def mixed_clients(old: Path, members: list[ServerProcess]) -> Iterator[Callable[
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(release: str, tmp_path: Path) -> None:
+    """Three old members are upgraded one by one. Both applications keep working, and no acknowledged write is lost."""
     extract(RELEASES[release], tmp_path)
     stop = threading.Event()
     with (
@@ -147,6 +156,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
 @pytest.mark.real_etcd
 @pytest.mark.parametrize("release", RELEASES)
 def test_clients_of_both_releases_share_locks_and_a_queue_on_etcd(release: str, tmp_path: Path) -> None:
+    """The old and the current application work together before and after a restart of a real etcd."""
     extract(RELEASES[release], tmp_path)
     with make_server(ETCD) as server, mixed_clients(tmp_path, [server.start()]) as wait_for_progress:
         wait_for_progress()
@@ -156,6 +166,8 @@ def test_clients_of_both_releases_share_locks_and_a_queue_on_etcd(release: str, 
 
 @pytest.mark.slow
 def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> None:
+    """Three old members are upgraded under load. Revisions get a time only after the last one is upgraded."""
+
     def latest_time() -> float | None:
         with client.lock("probe"):
             return client.history("probe").events[-1].server_time
@@ -201,6 +213,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
 
 
 def test_an_older_server_refuses_a_newer_data_directory(tmp_path: Path) -> None:
+    """The current code creates a data directory, and the member then restarts on it with the old code."""
     extract(PREVIOUS_FORMAT, tmp_path)
     with cluster_of(ROOT) as (member,):
         member.wait_ready()

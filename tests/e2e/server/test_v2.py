@@ -1,4 +1,9 @@
-"""The v2 API end to end: compared with etcd 3.4, through python-etcd, in a cluster, and with authentication."""
+"""The v2 API end to end: compared with etcd 3.4, through python-etcd, in a cluster, and with authentication.
+
+`alone` is a single bundled server, and `pair` is one beside an etcd 3.4. `keys(server, method, key, **fields)` sends a
+request to /v2/keys and returns the response. A `Call` is a request whose response is read later with `answer()`, which
+is how a watch waits.
+"""
 
 from __future__ import annotations
 
@@ -125,10 +130,12 @@ def shape(document: Any) -> Any:
 
 @pytest.mark.slow
 def test_curl_gets_the_answers_of_etcd(pair):
+    """Both servers get the requests from etcd's guide and some malformed ones, and `same` asserts equal responses."""
     for line in filter(None, (EXAMPLES + UNUSUAL).splitlines()):
         ours, theirs = curl(pair, line)
         same(ours, theirs, line)
 
+    # IDs and statistics differ between servers, so only the structure is compared.
     for path in ("/v2/members", "/v2/members/leader", "/v2/stats/self", "/v2/stats/leader", "/v2/stats/store"):
         ours, theirs = curl(pair, path)
         assert shape(ours.json) == shape(theirs.json)
@@ -137,8 +144,11 @@ def test_curl_gets_the_answers_of_etcd(pair):
 
 @pytest.mark.slow
 def test_random_histories_get_the_answers_of_etcd(pair):
+    """`History` sends the same random requests to both servers, and asserts that the responses are equal."""
     for seed in range(20):
         History(pair, seed).run()
+
+    # The rarer cases must have come up. Error 101 is "Compare failed", and 108 is "Directory not empty".
     assert {"compareAndSwap", "compareAndDelete", "expire", "events", "101", "108"} <= set(pair.seen)
 
 
@@ -150,6 +160,7 @@ def python_etcd(server: ServerProcess, **options: Any) -> Any:
 
 
 def test_python_etcd(alone):
+    """The third-party client python-etcd can write, compare, watch, list and lock with the bundled server."""
     client = python_etcd(alone, allow_reconnect=True)
     first = client.write("/nodes/n1", "1", ttl=100)
     assert client.test_and_set("/nodes/n1", "2", "1").value == "2"
@@ -182,6 +193,10 @@ def campaign(server: ServerProcess, name: str, ttl: int) -> bool:
 
 @pytest.mark.slow
 def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
+    """Candidates a and b compete for the key /leader through two followers. `campaign` creates or refreshes the key.
+
+    Then a stops refreshing it, and the cluster's leader is killed. The key must still expire, so that b wins.
+    """
     ttl = 4
     with running_cluster("bundled") as members:
         leader = leader_of(members)
@@ -192,8 +207,11 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
             assert campaign(one, "a", ttl) is True
             assert campaign(other, "b", ttl) is False
             time.sleep(ttl / 2)
+
+        # The key still has the index of the first write. One that had expired and was created again would not.
         assert keys(one, "GET", "/leader").node["createdIndex"] == 4, "the key expired"
 
+        # Only the cluster's leader reports statistics about its followers.
         followers = get(leader, "/v2/stats/leader").json["followers"].values()
         assert [peer["counts"]["success"] > 0 < peer["latency"]["average"] for peer in followers] == [True, True]
         assert get(one, "/v2/stats/leader").status == 403
@@ -207,11 +225,13 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
 
 
 def test_a_stream_continues_after_past_events_and_breaks_when_the_server_stops(alone):
+    """A streaming watch starts at the first of two past writes, and goes on with a new one."""
     first, _ = (keys(alone, "PUT", "/a", value=value).node["modifiedIndex"] for value in "12")
     with closing(Call(alone, "GET", f"/v2/keys/a?wait=true&stream=true&waitIndex={first}")) as stream:
         keys(alone, "PUT", "/a", value=3)
         assert [stream.next_event().node["value"] for _ in range(3)] == ["1", "2", "3"]
 
+        # A second watch is abandoned, which leaves only the stream.
         Call(alone, "GET", "/v2/keys/a?wait=true").close()
         until(lambda: get(alone, "/v2/stats/store").json["watchers"] == 1, "the closed watcher is removed")
 
@@ -227,6 +247,7 @@ def test_a_stream_continues_after_past_events_and_breaks_when_the_server_stops(a
 
 
 def test_keys_and_events_survive_a_crash_a_restore_and_reach_a_new_member(alone, tmp_path):
+    """`state` reads all keys, a hidden key and a past event. It must be the same after each of the three steps."""
     keys(alone, "PUT", "/dir/_hidden", value="1", ttl=5000)
     keys(alone, "POST", "/dir", value="2")
 
@@ -249,16 +270,24 @@ def test_keys_and_events_survive_a_crash_a_restore_and_reach_a_new_member(alone,
         added = Call(alone, "POST", "/v2/members", json.dumps({"peerURLs": [new.peer_url]}), JSON).answer()
         new.start(flags=["--name=new", f"{initial},new={new.peer_url}", "--initial-cluster-state=existing"])
         assert state(new) == before
+
+        # A member cannot be given another member's peer URL.
         taken = json.dumps({"peerURLs": [alone.peer_url]})
         assert Call(new, "PUT", f"/v2/members/{added.json['id']}", taken, JSON).answer().status == 409
 
         # Without a quorum, only a local read works.
         alone.kill()
         assert keys(new, "GET", "/dir").status == 200
+
+        # Error 300 is "Raft Internal Error".
         assert keys(new, "GET", "/dir", quorum="true").json["errorCode"] == 300
 
 
 def test_migrate(alone):
+    """`coord v2 migrate` copies five v2 keys to v3, except for one that exists there already.
+
+    A copy gets a lease for the shorter of its own TTL and its directory's, which is 1000 s.
+    """
     keys(alone, "PUT", "/dir", dir="true", ttl=1000)
     for key, ttl in {"/dir/long": 5000, "/dir/short": 500, "/dir/sub/plain": "", "/_hidden": "", "/taken": ""}.items():
         keys(alone, "PUT", key, value="v2", ttl=ttl)
@@ -267,6 +296,8 @@ def test_migrate(alone):
     with coord.connect(alone.endpoint) as client:
         client.put("/old/taken", "v3")
         assert json.loads(run_coord(*migrate)) == {"copied": 4, "existed": 1, "expired": 0}
+
+        # Each key's value, and its lease's TTL rounded to hundreds, or 0 without a lease.
         migrated = {
             item.key: (item.text, item.lease and round(client.lease.time_to_live(item.lease).granted, -2))
             for item in client.scan("/")
@@ -297,6 +328,7 @@ def test_migrate(alone):
     ],
 )
 def test_it_is_on_by_default_only_for_loopback(flags, enabled):
+    """Without --enable-v2, the v2 API is served only if every client URL is on loopback or a Unix socket."""
     config = configure([*flags.split(), "--advertise-client-urls=http://localhost:1"], {})
     assert config.serves_v2(authentication=False) == enabled
 
@@ -307,6 +339,7 @@ def test_with_authentication_it_needs_the_flag_and_the_root_role():
         return Call(server, "PUT", "/v2/keys/a", "", headers).answer().status
 
     with running("bundled", flags=["--bcrypt-cost=4"]) as server:
+        # Even without authentication, web pages may not use the API.
         assert Call(server, "POST", "/v2/keys/a", "", {"Origin": "http://page.example"}).answer().status == 403
         image = Call(server, "GET", "/v2/keys", "", {"User-Agent": "Mozilla/5.0"}).answer()
         assert "Access-Control-Allow-Origin" not in image.headers, "a page could read it from the browser's cache"
@@ -317,12 +350,14 @@ def test_with_authentication_it_needs_the_flag_and_the_root_role():
             client.auth.grant_role("root", "root")
             client.auth.enable()
 
+        # Authentication turns the API off, unless --enable-v2 is given.
         assert put("root:secret") == 404
 
         server.stop()
         server.start(flags=["--enable-v2"], wait=False)
         assert retry_until_accepted(lambda: put("root:secret"), refusals=(ConnectionError,)) == 201
 
+        # ann has the right password, but not the root role.
         assert {put(credentials) for credentials in ("root:wrong", "ann:secret", "nobody:", "")} == {401}
         assert {get(server, f"/v2/{path}").status for path in ("keys/a", "members", "machines", "stats/self")} == {401}
 
