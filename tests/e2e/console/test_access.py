@@ -1,4 +1,11 @@
-"""Logins, certificates, proxies, and a console that other hosts can reach."""
+"""Logins, certificates, proxies, and a console that other hosts can reach.
+
+`store` is a client of a new server. `mounted(store)` yields an HTTP client for a console at /ops that has already
+presented the console's token. `loaded` returns a page once its data has arrived, and `hidden_fields` returns the fields
+of its forms. `contend` adds a holder or waiter to a lock, as another process would. `enable_users` enables
+authentication with root and ana, who may read everything but write only to the queue "mail". All passwords that it sets
+are "secret".
+"""
 
 import logging
 import re
@@ -69,6 +76,7 @@ def test_logins_are_logged_and_limited_and_lead_only_to_own_pages(store, caplog)
 
 
 def test_users_see_only_the_buttons_that_they_may_use(store):
+    """ana gets the buttons of the queue "mail" and no others, while root gets them on every page."""
     for name in ("mail", "orders"):
         add_dead_job(store, name, "item", "reason")
         store.queue(name).put("can be cancelled")
@@ -90,6 +98,10 @@ def test_users_see_only_the_buttons_that_they_may_use(store):
 
 
 def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store, monkeypatch):
+    """bo may read the prefix "c", which contains two locks but also the jobs under coord/queues/.
+
+    The console scans bo's ranges for locks, and must skip the jobs instead of examining each one.
+    """
     store.queue("mail").put_many(range(100))
     for name in ("cart", "credit", "hidden"):
         contend(store, store.lease.grant(600).id, name, "host", 1)
@@ -101,6 +113,7 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
         store.auth.grant("bo", key, prefix=prefix, access=Access.READ)
     enable_users(store)
 
+    # Count the keys that the scan examines, and let it read ten at a time.
     examined = Mock(wraps=lock_index._may_contend)
     monkeypatch.setattr(lock_index, "_may_contend", examined)
     monkeypatch.setattr(lock_index, "_PAGE", 10)
@@ -115,9 +128,15 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
 
 
 def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
+    """The headers are those of a proxy on port 8443, so the Origin does not match the Host.
+
+    Without `public_url`, the console refuses and names that option. With it, only that scheme and port are accepted.
+    """
     headers = {"Host": "ops.example", "Origin": "https://ops.example:8443", "X-Forwarded-Host": "ops.example:8443"}
     with mounted(store, allowed_hosts=["localhost", "ops.example"]) as browser:
         assert "--public-url" in browser.get("", headers=headers).text
+
+        # A port that is no ASCII number must be refused, not crash the console.
         assert browser.get("", headers={b"Host": b"localhost:\xb2"}).status_code == 403
 
     console = Console(store.endpoints, token=TOKEN, public_url="https://Ops.example:8443/")
@@ -128,6 +147,7 @@ def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
 
 
 def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(fresh_server, tmp_path):
+    """The console connects with root's certificate. Visitors may act as root only with `certificate_user=True`."""
     authority = Authority(tmp_path / "ca")
     (cert, key) = authority.issue("server")
     tls = authority.tls("root")
@@ -143,16 +163,22 @@ def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(
                 assert browser.get("keys", params={"token": TOKEN}).is_success
                 enable_users(client)
                 until(lambda: browser.get("keys").status_code == 401, "the session needs a login")
+
+            # A drain made with the certificate is attributed to its user.
             assert client.drains("web").add(reason="update").by.startswith("root (")
 
         with TestClient(Console(url, tls=tls, token=TOKEN, certificate_user=True), "http://localhost") as browser:
             assert browser.get("keys").status_code == 401
+
+            # The token alone now logs in as root. After a failed login, the session must not fall back to the
+            # certificate.
             for password in ("wrong", ""):
                 assert "Log out root" in browser.get("keys", params={"token": TOKEN}).text
                 assert log_in(browser, "root", password).status_code == browser.get("keys").status_code == 401
 
 
 def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, capsys):
+    """Runs the console's command from deploy/, which listens on all addresses."""
     service = yaml.safe_load((ROOT / "deploy/compose.yaml").read_text())["services"]["console"]
     *_, deployment = yaml.safe_load_all((ROOT / "deploy/kubernetes-console.yaml").read_text())
 
@@ -177,6 +203,7 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
             url = printed.split()[-1].replace("0.0.0.0", "127.0.0.1")
 
             with httpx2.Client(base_url=url, follow_redirects=True, timeout=PATIENCE) as browser:
+                # A visitor gives the token and then a password, and arrives at the page that they first asked for.
                 form = hidden_fields(browser.get("queue?name=mail").text)
                 assert browser.post("login", data=form | {"token": "wrong"}).status_code == 401
                 form = hidden_fields(browser.post("login", data=form | {"token": TOKEN}).text)
@@ -185,6 +212,7 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
                 assert "Read-only" in page.text
 
                 with coord.connect(store.endpoints, user="root", password="secret") as root:
+                    # The console stops serving if authentication is disabled later.
                     root.auth.disable()
                 until(lambda: "needs a cluster with users" in browser.get("keys").text, "the console refuses")
         finally:
@@ -194,6 +222,7 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
 
 
 def test_nobody_can_log_in_under_a_made_up_name_without_authentication(store):
+    """Authentication is disabled, so the server checks no password. The console must not take that for a login."""
     store.auth.add_user("ana", "password")
     with mounted(store) as browser:
         form = hidden_fields(loaded(browser, "keys")) | {"user": "ana", "password": "wrong"}

@@ -1,4 +1,10 @@
-"""The console in Chromium."""
+"""The console in Chromium.
+
+`url` is the address of a running `coord ui`, and `client` is connected to the same server. `sample` is another such
+pair, whose server has example data for every page. `visit(url, path)` opens a page, and sets `window.notReloaded`,
+which a reload would clear. `press` clicks a button in the open dialog. `contend` adds a holder or waiter to a lock, as
+another process would. The page "tail" lists changes of keys as they happen.
+"""
 
 import os
 import shutil
@@ -85,6 +91,7 @@ def load(page: Page, url: str) -> None:
 
 
 def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, client, visit):
+    """A process holds a lock with a TTL of 2 s and is killed. The row must then show the waiter as the holder."""
     script = f"import coord; held = coord.connect({endpoint!r}).lock('nightly', ttl=2).acquire(); input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE) as holder:
         page = visit(url, "locks?q=nightly")
@@ -94,6 +101,7 @@ def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, clie
         contend(client, client.lease.grant(60).id, "nightly", "standby", 7)
         expect(row).to_contain_text("1 waiting")
 
+        # This focuses the search box, which the update must not disturb.
         page.keyboard.press("/")
         holder.kill()
 
@@ -115,6 +123,7 @@ def test_a_deadlock_appears_and_is_broken(url, client, visit):
     page.get_by_role("listitem").filter(has_text="deadlock").get_by_role("link", name="Lock right").click()
     expect(page.locator(".graph .edge.stuck")).to_have_count(2)
 
+    # Breaking "right" revokes its holder's lease, so the dialog first lists what else depends on that lease.
     page.get_by_role("button", name="Break").click()
     for text in ("key bystander", "queue of lock left", "keeps running"):
         expect(page.locator("dialog[open]")).to_contain_text(text)
@@ -126,6 +135,7 @@ def test_a_deadlock_appears_and_is_broken(url, client, visit):
 
 
 def test_a_drained_instance_gets_no_requests(url, client, visit):
+    """One of two instances is drained in the browser, and later restored. A client's view must follow both changes."""
     with client.register("api", "a:1"), client.register("api", "b:1"), client.discover("api") as view:
         page = visit(url, "service?name=api")
 
@@ -139,6 +149,7 @@ def test_a_drained_instance_gets_no_requests(url, client, visit):
         press(page, "Remove drain")
         until(lambda: view.pick().address == "a:1", "a is picked again")
 
+    # Both registrations have ended with the block.
     expect(page.get_by_role("region", name="Recently left").get_by_text("deregistered")).to_have_count(2)
 
 
@@ -178,6 +189,7 @@ def test_two_editors_of_one_configuration_conflict(url, client, visit):
 
 
 def test_the_page_recovers_from_a_restart_without_missing_an_event(fresh_server, visit):
+    """The server is killed and restarted. The page keeps its old row with a warning, and then shows all ten writes."""
     server = fresh_server()
     with serve(server.endpoint) as url, coord.connect(server.endpoint) as client:
         page = visit(url, "tail")
@@ -196,6 +208,7 @@ def test_the_page_recovers_from_a_restart_without_missing_an_event(fresh_server,
         expect(page.locator("#status")).to_have_text("Live")
         assert page.evaluate("window.notReloaded")
 
+    # The console itself has now exited, which the page reports too.
     expect(page.locator("#stale")).to_contain_text("The console is")
 
 
@@ -212,6 +225,7 @@ def sample() -> Iterator[tuple[str, coord.Client]]:
 
 
 def test_twenty_visible_tabs_stay_live(sample, visit):
+    """Browsers allow only a few connections to one host, so tabs that each kept one open would block the others."""
     url, client = sample
     page = visit(url, "tail?q=twenty")
 
@@ -250,6 +264,8 @@ def test_the_tail_can_be_filtered_and_paused_with_the_keyboard(sample, visit):
 
 
 def test_another_local_server_does_not_receive_the_cookie(sample, visit):
+    """The console's cookie is limited to a secret path. Neither may reach a server on another port of the same host."""
+
     class Thief(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             received.append(str(self.headers))
@@ -274,6 +290,7 @@ def test_another_local_server_does_not_receive_the_cookie(sample, visit):
 
 
 def test_pages_are_accessible(sample, visit):
+    """The checker axe must find no serious violation on any page or in a dialog, with light and with dark colors."""
     url, client = sample
     axe_script = Axe().axe_script
     page = visit(url, "")
@@ -302,6 +319,10 @@ def test_pages_are_accessible(sample, visit):
 
 
 def test_pages_run_no_stored_script(sample, visit):
+    """`hostile_data` stores HTML that sets `window.hacked` wherever the console reads data, and lists the pages.
+
+    None of them may run the script, or contain its elements.
+    """
     url, client = sample
     page = visit(url, "")
     root = url.partition("?")[0]
@@ -311,6 +332,7 @@ def test_pages_run_no_stored_script(sample, visit):
 
 
 def test_the_navigation_leaves_room_on_a_phone(sample, visit):
+    """On a small screen, the content begins in the top third, and every link of the navigation is fully visible."""
     url, _ = sample
     page = visit(url, "cluster")
 
@@ -322,6 +344,7 @@ def test_the_navigation_leaves_room_on_a_phone(sample, visit):
 
 
 def test_the_cluster_page_names_the_bundled_server(sample, visit):
+    """The page shows coord's own version, and not only the etcd version that its API reports."""
     url, _ = sample
 
     page = visit(url, "cluster")

@@ -1,4 +1,9 @@
-"""The page of a job, the lists of a queue, and the processes of a configuration."""
+"""The page of a job, the lists of a queue, and the processes of a configuration.
+
+`store` is a client of a new server, and `mounted(store)` yields an HTTP client for its console. `loaded` returns the
+HTML of a page, `section` one titled part of it, and `follow` the page behind a link. To confirm an action, a test loads
+its dialog and posts the dialog's `hidden_fields`.
+"""
 
 import html
 import os
@@ -24,6 +29,10 @@ def store(fresh_server) -> Iterator[coord.Client]:
 
 
 def test_a_job_has_a_page_with_its_payload_and_failures(store):
+    """`add_dead_job` fails a job in this process with a ConnectionError.
+
+    Its page shows the long payload in full, and the failure's process, exception and traceback.
+    """
     add_dead_job(store, "mail", "x" * 5000 + "the end", "mailbox full")
     (dead,) = store.queue("mail").dead()
 
@@ -45,6 +54,8 @@ def test_a_running_job_shows_its_process_and_any_unfinished_job_can_be_cancelled
 
     with mounted(store) as browser:
         page = loaded(browser, "queue?name=mail")
+
+        # Both the queue's page and the job's name this process, and for how many seconds it has had the job.
         for text in (section(page, "In progress"), follow(browser, page, running)):
             assert re.search(rf"\(pid {os.getpid()}\).*>\d+ s</time>", text, re.DOTALL)
 
@@ -58,11 +69,14 @@ def test_a_running_job_shows_its_process_and_any_unfinished_job_can_be_cancelled
             assert "already ended" in browser.post("actions/cancel", data=form).text
 
     assert [waiting.id for waiting in mail.waiting().jobs] == [kept]
+
+    # The worker that had taken the first job learns that it was cancelled.
     with pytest.raises(JobLost):
         job.ack()
 
 
 def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
+    """A page holds 20 jobs, so the 21st is on the second one. The patterns extract the job IDs from the links."""
     waiting = [store.queue("mail").put("soon") for _ in range(21)]
     delayed = store.queue("mail").put("later", delay="1h")
 
@@ -75,8 +89,11 @@ def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
 
 
 def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):
+    """Of 101 dead jobs, the second page shows the second 20, and "retry" covers them all."""
     store_jobs(store, "mail", 101, "dead")
     ids = [job.id for job in store.queue("mail").dead()]
+
+    # The console must read the jobs in pages, so remove the method that reads them all at once.
     monkeypatch.delattr(coord.aio.Queue, "dead")  # it has one timeout for all jobs
 
     with mounted(store) as browser:
@@ -88,6 +105,8 @@ def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):
 
 
 def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):
+    """Two readers infer the type of "workers" from their defaults. "eight" is a valid str, but not a valid int."""
+
     def states() -> list[tuple[str, str]]:
         processes = section(loaded(browser, "config?name=/app/"), "Processes")
         return re.findall(r"<b>(\w+)</b>.*?>(applied|rejected|pending)<", processes, re.DOTALL)
@@ -102,6 +121,7 @@ def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):
 
 
 def test_an_instance_shows_its_process_and_is_found_by_it(store):
+    """a:1 is registered by this process. b:1 is written as a raw key, so it has no process to show or to search for."""
     process = f"(pid {os.getpid()})"
     store.put("coord/services/orders/anonymous", '{"address":"b:1"}')
 

@@ -1,4 +1,8 @@
-"""The console never looks healthy when it cannot know."""
+"""The console never looks healthy when it cannot know.
+
+`mounted(store)` yields an HTTP client for a console of that client's server, and `loaded` returns the HTML of a page.
+The path "" is the overview.
+"""
 
 import re
 
@@ -13,6 +17,10 @@ pytestmark = pytest.mark.process
 
 
 def test_pages_name_their_namespace_and_the_overview_names_the_others(fresh_server):
+    """The only data is a queue in the namespace billing/.
+
+    A console without a namespace points to it, instead of just looking empty. One for shop/ names only its own.
+    """
     with coord.connect(fresh_server().endpoint) as store:
         store.put("billing/coord/queues/mail/gate", "open")
 
@@ -25,6 +33,12 @@ def test_pages_name_their_namespace_and_the_overview_names_the_others(fresh_serv
 
 
 def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fresh_server, monkeypatch):
+    """Each service is named after its case. `crash` registers an instance and revokes its lease.
+
+    No problem is reported if the crash came before the console started, another instance survives, the last one
+    deregisters properly, or the lost one was drained.
+    """
+
     def start(service: str, instance: str = "a") -> int:
         lease = store.lease.grant(600).id
         store.put(f"coord/services/{service}/{instance}", f'{{"address":"{instance}:1"}}', lease=lease)
@@ -60,8 +74,11 @@ def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fre
             for service in ("returns", "dismissed", "expires"):
                 crash(service)
             wait_until_reported("returns", "dismissed", "expires")
+
+            # The store keeps no trace of a lost service, so only the console can report it.
             assert not [finding for finding in store.doctor(timeout=PATIENCE) if finding.kind == "service"]
 
+            # A report ends when the service returns, when it is drained, or when the report is too old.
             with store.register("returns", "a:1"):
                 store.drains("dismissed").add(reason="retired")
             wait_until_reported("expires")
@@ -72,6 +89,8 @@ def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fre
 
 @pytest.mark.slow
 def test_without_a_quorum_the_members_are_listed_and_pages_are_stale():
+    """Two of three members are killed. The console must say so, and show its last data only with a warning."""
+
     def responses(browser) -> list[str]:
         text = browser.get("cluster").text
         return sorted(re.findall(">(responds|no response)<", text)) if "The quorum is lost" in text else []

@@ -1,4 +1,12 @@
-"""The page of all events, timelines and the replay cache."""
+"""The page of all events, timelines and the replay cache.
+
+`store` is a client of a new server, and `mounted(store)` yields an HTTP client for its console. `loaded` returns the
+HTML of a page, and `section` and `rows` return parts of it. `contend` adds a holder or waiter to a lock. After
+`hold_in_turn`, web-1 (pid 401) has held a lock and web-2 (pid 400) holds it.
+
+A replay reads past events from the server with `Client.history`. Only the bundled server records their times
+(`has_times`); etcd does not.
+"""
 
 import asyncio
 import html
@@ -78,6 +86,7 @@ def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
         assert previous.startswith("web-1")
         assert "begins at revision" in page
 
+        # An hour ago, nobody held the lock. Without times, the page says that it cannot tell.
         earlier = loaded(browser, "lock?name=invoices&until=1h")
         if store.history().has_times:
             assert not rows(earlier, "Holders and waiters")
@@ -87,6 +96,10 @@ def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
 
 
 def test_a_change_of_leader_links_to_the_events_around_it(store):
+    """ "first" leads while an instance is registered, and "second" leads after 30 uses of an unrelated lock.
+
+    The link for the older leader must select its event, and show the registration next to it.
+    """
     with store.register("api", "a:1"), store.election("scheduler").lead("first"):
         pass
     for _ in range(30):
@@ -104,6 +117,8 @@ def test_a_change_of_leader_links_to_the_events_around_it(store):
 
 
 def test_events_are_filtered_by_process_group_name_and_time(store):
+    """A lock, a configuration and a queue have events. `names(query)` returns those that the filtered page lists."""
+
     def names(query: str) -> set[str]:
         return set(re.findall(r"\?name=([\w/]+)\"", section(loaded(browser, f"history?{query}"), "Events")))
 
@@ -125,6 +140,7 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
 
 
 def test_values_are_not_sent_until_they_are_shown(store):
+    """A job's payload, its error message and a leader's value all contain the word "private"."""
     add_dead_job(store, "mail", "private payload", "private message")
     paths = ("history", "history?name=mail", f"queue-job?name=mail&id={store.queue('mail').dead()[0].id}")
 
@@ -133,12 +149,19 @@ def test_values_are_not_sent_until_they_are_shown(store):
             assert "private" not in loaded(browser, path), path
         assert "ConnectionError" in loaded(browser, paths[-1])
 
+        # Turn on "Show values".
         browser.post("values", data=hidden_fields(loaded(browser, "history")))
         for path in paths:
             assert "private message" in loaded(browser, path), path
 
 
 def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
+    """Replays are expensive. `replays` lists the name of each one, None for all events, or "overlap" if two ran at
+    once.
+
+    The replay of the lock "slow" is delayed, so that the next request arrives during it. `REFRESH` marks a request as a
+    page's automatic refresh, which must show new events without another replay.
+    """
     with mounted(store) as browser:
         assert "Reload the page" in browser.get("lock?name=slow", headers=REFRESH).text
         assert not replays
@@ -156,6 +179,11 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
 
 
 def test_users_see_only_the_history_that_they_may_read(store):
+    """ana sees the holder of the lock "classified", and then loses access to everything outside ana/.
+
+    The console must not keep showing her the history that it has already loaded.
+    """
+
     def log_in(user: str):
         browser = stack.enter_context(mounted(store))
         browser.post("login", data=hidden_fields(browser.get("").text) | {"user": user, "password": "password"})
@@ -191,6 +219,10 @@ def test_users_see_only_the_history_that_they_may_read(store):
 
 
 def test_an_outage_does_not_restore_revoked_access(fresh_server):
+    """ana loses her permission after she has loaded the history, and then the server is killed.
+
+    During an outage the console shows its last data, which must not include what she may no longer read.
+    """
     server = fresh_server()
     with coord.connect(server.endpoint) as store:
         for user in ("root", "ana"):
@@ -216,6 +248,7 @@ def test_an_outage_does_not_restore_revoked_access(fresh_server):
 
 
 def test_an_earlier_time_extends_the_replay(monkeypatch):
+    """By default, only the last revision is replayed here, which is the key "later". Asking for an hour reads more."""
     monkeypatch.setattr("coord._client.history.replay.REVISIONS_FOR_ALL", 1)
     with ServerProcess("bundled") as server, coord.connect(server.start().endpoint) as store:
         hold_in_turn(store, "invoices")
@@ -230,7 +263,11 @@ def test_an_earlier_time_extends_the_replay(monkeypatch):
     ("steps", "over_time"), [((0, 0, 0, 0.1, 1, 3600), True), ((0, 5, -3), False), ((0, 5, None), False)]
 )
 def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_time: bool):
-    """Time advances by one of `steps` between events, and None is an event without a time."""
+    """Lays out the timeline of a lock with more holders than it can show. Each bar must end before the next begins.
+
+    Time advances by one of `steps` between events, and None is an event without a time. If time runs backward or is
+    missing, the axis shows revisions instead, and `over_time` is false.
+    """
     for seed in range(20):
         choose = random.Random(seed).choice
         now = 1e9
@@ -240,6 +277,7 @@ def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_
             now += step or 0
             events.append(HistoryEvent(revision, "lock", "a", "", "", time=now, clock="" if step is None else "server"))
 
+        # Each holder has the lock from one event to the next.
         tenures = [Tenure("lock", "a", f"{a.revision:03}", 1, a, a, b) for a, b in pairwise(events)]
 
         drawn = timeline.lay_out(tenures[::-1], None, None)
@@ -248,10 +286,13 @@ def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_
         assert len(drawn.lanes) == timeline.MAX_TENURES
 
         bars = [bar for (bar,) in drawn.lanes.values()]
+
+        # Positions and widths are percentages of the axis.
         assert all(0 <= a.x <= round(a.x + a.width, 2) <= b.x <= 100 for a, b in pairwise(bars))
 
 
 def test_a_time_of_day_is_its_latest_occurrence():
+    """ "3:12" means the last time that it was 03:12, never the next. A day has 25 hours when the clocks go back."""
     parsed = times.parse_time("3:12")
     assert parsed is not None
     assert datetime.fromtimestamp(parsed).strftime("%H:%M:%S") == "03:12:00"

@@ -1,4 +1,10 @@
-"""Tests that need no browser: security, malicious data and shared watches."""
+"""Tests that need no browser: security, malicious data and shared watches.
+
+`store` is a client of a new server. `mounted(store)` yields an HTTP client for a console in this process, and `serve`
+runs `coord ui`. `loaded` returns the HTML of a page; the path "" is the overview. A GET of actions/… returns a dialog,
+and posting its `hidden_fields` confirms it. A button for an action has the attribute `data-action`, and a command to
+copy has `data-copy`. `contend` adds a holder or waiter to a lock, as another process would.
+"""
 
 import asyncio
 import html
@@ -33,6 +39,7 @@ def store(fresh_server) -> Iterator[coord.Client]:
 
 
 def test_a_value_that_a_running_process_would_reject_is_refused(store):
+    """The process web-1 needs an int for "workers". Neither an edit nor a rollback may set it to "eight"."""
     typo = store.config("/app/").update({"workers": "eight"}).revision
     store.put("/app/workers", "4")
 
@@ -48,12 +55,15 @@ def test_a_value_that_a_running_process_would_reject_is_refused(store):
             ):
                 assert response.status_code == 400
                 assert "(for web-1)" in response.text
+
+            # A field that no process knows only gets a warning.
             assert "no running process has a field" in loaded(browser, "actions/save-field?name=/app/&field=x&value=1")
 
     assert store.get("/app/workers").text == "4"
 
 
 def test_foreign_requests_change_nothing(store, caplog):
+    """A valid form that revokes a lease is posted as an attacker could. The lease must survive every attempt."""
     caplog.set_level(logging.INFO, "coord.console.audit")
     lease = store.lease.grant(600).id
 
@@ -91,6 +101,7 @@ def test_foreign_requests_change_nothing(store, caplog):
 
 
 def test_the_console_is_read_only_by_default(store):
+    """Without --write, a held lock has no button, and a direct request for the dialog is turned down."""
     lease = store.lease.grant(600).id
     contend(store, lease, "held", "host", 1)
 
@@ -101,6 +112,10 @@ def test_the_console_is_read_only_by_default(store):
 
 
 def test_a_lock_that_has_changed_hands_is_not_broken(store):
+    """Breaking a lock revokes its holder's lease, which here also keeps the instance "bystander" registered.
+
+    The lock is released while the dialog is open, so the lease must be left alone.
+    """
     with mounted(store) as browser, store.register("bystander", "a:1"):
         with store.lock("held"):
             until(lambda: "Break" in loaded(browser, "locks"), "the lock is shown")
@@ -113,6 +128,10 @@ def test_a_lock_that_has_changed_hands_is_not_broken(store):
 
 
 def test_locks_that_were_handed_over_are_shown_with_their_labels(store):
+    """After `detach`, a lock's key no longer names its lease, which is how the console recognizes other locks.
+
+    It must find such a lock both in its initial scan ("early") and through its watch ("late").
+    """
     store.lock("early", label="task 1").acquire().detach(ttl=60)
     with mounted(store) as browser:
         until(lambda: "task 1" in loaded(browser, "locks"), "the scan has found the lock")
@@ -136,6 +155,8 @@ def test_a_rollback_does_not_overwrite_a_change_that_was_not_shown(store):
 
 
 def test_a_stuck_job_is_traced_to_its_lock_and_freed(store):
+    """A periodic job blocks on a lock that another process holds. The test follows the links as an operator would."""
+
     def follow(page: str, pattern: str) -> str:
         return loaded(browser, html.unescape(re.findall(f'"/ops/({pattern}[^"]*)"', page)[0]))
 
@@ -160,6 +181,8 @@ def test_a_stuck_job_is_traced_to_its_lock_and_freed(store):
 
 
 def test_the_actions_of_queues_jobs_and_services(store):
+    """Each action is confirmed through its dialog, and its effect is checked through the client."""
+
     def confirm(action: str, **fields: str) -> None:
         form = hidden_fields(loaded(browser, f"actions/{action}"))
         browser.post(f"actions/{action}", data=form | fields).raise_for_status()
@@ -178,6 +201,7 @@ def test_the_actions_of_queues_jobs_and_services(store):
         confirm("run-job?name=backup")
         assert job.status().run_requested
 
+        # Purging the dead jobs leaves the waiting one.
         confirm("purge?name=mail&dead=1")
         assert mail.depth().dead == 0
         assert mail.depth().queued == 1
@@ -185,11 +209,14 @@ def test_the_actions_of_queues_jobs_and_services(store):
         confirm("purge?name=mail")
         assert not mail.depth().queued
 
+        # The drain covers the whole service, so it names no instance, and it has an end.
         confirm("drain?name=orders", reason="migration", duration="1h")
         assert [(drain.instance, bool(drain.until)) for drain in store.drains("orders").list()] == [(None, True)]
 
 
 def test_pages_show_the_sample_data(store):
+    """`sample_data` creates services, locks, jobs and settings. Each page must match its patterns in this order."""
+
     def shows(path: str, texts: list[str]) -> object:
         return re.search(".*".join(texts), loaded(browser, path), re.DOTALL)
 
@@ -211,6 +238,7 @@ def test_pages_show_the_sample_data(store):
 
 
 def test_the_browser_is_opened_without_a_secret_in_its_arguments(monkeypatch, tmp_path):
+    """Other users can read a process's arguments, so the browser is given a file that leads to the secret URL."""
     opened: SimpleQueue[str] = SimpleQueue()
     monkeypatch.setattr("webbrowser.open", opened.put)
 
@@ -222,6 +250,10 @@ def test_the_browser_is_opened_without_a_secret_in_its_arguments(monkeypatch, tm
 
 
 def test_hostile_data_is_escaped_and_breaks_no_page(store):
+    """`hostile_data` stores each value wherever the console reads one, and returns the pages that show them.
+
+    The values are a script, invalid UTF-8, a huge text, deeply nested JSON, and JSON with wrong types.
+    """
     values = [HTML, b"\xff\xfe\x00\xc3", HTML * 14_000, b"[" * 20_000, b'{"host":"\\ud800","address":[],"tries":{}}']
 
     with mounted(store) as browser:
@@ -244,10 +276,15 @@ def test_hostile_data_is_escaped_and_breaks_no_page(store):
             "tail?offset=x",
             "keys?key=a&at=-1",
         ):
+            # Missing or malformed parameters cause no server error.
             assert browser.get(path).status_code in (200, 400)
 
 
 def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, monkeypatch):
+    """The console finds existing locks with a scan, and later changes with a watch.
+
+    Without the scan it has seen only the waiter, which it could mistake for the holder.
+    """
     # The scan never finishes.
     monkeypatch.setattr("coord.console.lock_index.LockIndex.scan", lambda *_: asyncio.Event().wait())
     contend(store, store.lease.grant(600).id, "ledger", "holder", 1)
@@ -264,6 +301,7 @@ def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, mo
 
 
 def test_the_tree_counts_and_pages_folders_of_any_size(store):
+    """The top level has 60 keys, which need more than one page, and two folders with 450 and 2 keys."""
     keys = [f"big/{n}" for n in range(450)] + [f"leaf{n:02}" for n in range(60)] + ["small/a", "small/b/c"]
     for start in range(0, len(keys), 100):
         txn = store.txn()
@@ -281,6 +319,10 @@ def test_the_tree_counts_and_pages_folders_of_any_size(store):
 
 
 def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
+    """The console keeps one watch for each user. `watchers()` is the number of watches on the server.
+
+    ana may read only ana/, so she must never see the lock "classified" or revoke its lease.
+    """
     server = fresh_server()
 
     def watchers() -> int:
@@ -307,9 +349,12 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
             form = hidden_fields(browser.get(url).text)
             before = dict(browser.cookies)
             browser.post("login", data=form | {"user": user, "password": password})
+
+            # The cookie from before the login is not logged in.
             assert httpx2.get(browser.base_url, cookies=before).status_code == 401
             return browser
 
+        # The URL also works without its trailing slash.
         assert httpx2.get(url.replace("/?", "?")).headers["location"] == url
 
         # Twenty refreshes in two sessions of one user share one watch.
@@ -348,6 +393,11 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
 
 
 def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
+    """Each dialog shows an equivalent `coord` command, which the test runs instead of confirming the dialog.
+
+    The namespace, names and values begin with "-" or contain a space, so they need correct quoting.
+    """
+
     def run_command_of(action: str) -> None:
         shown = re.findall(r'data-copy="([^"]*)"', loaded(browser, f"actions/{action}"))[0]
         assert run_cli(capsys, *shlex.split(html.unescape(shown))[1:])[0] == 0, shown
@@ -377,6 +427,10 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
 
 
 def test_commands_contain_no_credentials():
+    """The options for a copied command leave out the passwords in URLs, and a certificate or key given as bytes.
+
+    The "@" in the path of a Unix socket is no password, and stays.
+    """
     tls = coord.Tls(ca="/etc/ca.pem", cert=b"PEM", key=b"PEM")
     assert connection_options(["https://ana:p@/ss@a:1,ana:p@/ss@b", "unix:///run/a@b"], tls) == [
         "--endpoints=https://a:1,b,unix:///run/a@b",
@@ -385,6 +439,10 @@ def test_commands_contain_no_credentials():
 
 
 def test_a_dialog_offers_no_command_that_would_store_another_value(store):
+    """Only the plain change gets a command.
+
+    The others have a value that is too long to show, a control character, or an "=" in the field's name.
+    """
     changes = {"a&value=1": True, "a&value=" + "x" * 300: False, "a&value=%1b": False}
     changes["a%3Db&value=1"] = False
 

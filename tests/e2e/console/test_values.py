@@ -1,4 +1,9 @@
-"""Which values reach the browser."""
+"""Which values reach the browser.
+
+The console hides stored values until the user turns on "Show values". `store` is a client of a new server, and
+`mounted(store)` yields an HTTP client for its console, with that switch on unless `show_values=False`. `loaded` returns
+the HTML of a page, and `press` submits the form of a button and returns the next page.
+"""
 
 import html
 import logging
@@ -63,10 +68,13 @@ def test_no_value_is_sent_until_the_switch_is_on(store, caplog):
 
         for path in (*PAGES.values(), *showing):
             assert "classified" not in loaded(browser, path), path
+
+        # Exception types and addresses remain visible. The editor starts empty, so it requires a value.
         assert f"ConnectionError: {MASK}" in loaded(browser, PAGES["queue"])
         assert f"redis://app:{MASK}@db:1" in loaded(browser, "services")
         assert re.search("<textarea[^>]* required", loaded(browser, "actions/edit-field?name=/shop/&field=discount"))
 
+        # The first press shows the values, and the second hides them again. Both are logged.
         assert "classified 2" in press(browser, PAGES["config"], "Show values")
         for path in showing:
             assert "classified" in loaded(browser, path), path
@@ -93,6 +101,11 @@ class Settings(BaseModel):
 
 
 def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(store, caplog):
+    """In `Settings`, workers is an int, mode a Literal and note a str, while pin and db.password are secrets.
+
+    Once a process has reported that schema, the int and the Literal are shown without the switch. `visible` returns the
+    stored values that a page shows.
+    """
     caplog.set_level(logging.INFO, "coord.console.audit")
     texts = {"workers": "987001", "mode": "turbo", "note": "987002", "pin": "987003", "db": '{"password":"hunter2"}'}
     store.config("/app/").update_stored(texts)
@@ -108,6 +121,7 @@ def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(sto
         with store.config("/app/", Settings):
             until(lambda: visible(config) == {"987001", "turbo"}, "the schema is known")
 
+        # A value that does not fit its type could be anything, so it is hidden.
         store.put("/app/workers", "987004 is invalid")
         assert "987004" not in visible(config)
 
@@ -118,6 +132,7 @@ def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(sto
             assert not re.search("987003|hunter2", loaded(browser, path)), path
         assert "data-copy" not in loaded(browser, "actions/save-field?name=/app/&field=pin&value=1")
 
+        # Revealing one secret does not reveal the other.
         assert "987003" in press(browser, "keys?key=/app/pin", "Reveal secret")
         assert visible(config) & {"987003", "hunter2"} == {"987003"}
 
@@ -125,6 +140,7 @@ def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(sto
 
 
 def test_the_history_shows_a_direct_write_and_the_part_that_changed(store):
+    """A plain put changes one word in the middle of a long value. The page must show that word, not just the start."""
     store.config("/app/").update_stored({"rules": "x" * 900 + "allow" + "y" * 900})
     store.put("/app/rules", "x" * 900 + "forbid" + "y" * 900)
 
@@ -138,6 +154,10 @@ def test_the_history_shows_a_direct_write_and_the_part_that_changed(store):
     ("stored", "saved"), [("a\nb\n", "a\nb\nc\n"), ("a\r\nb\r\n", "a\r\nb\r\nc\r\n"), ("a\nb\r\n", "a\nb\r\nc\n")]
 )
 def test_editing_keeps_line_endings(store, stored, saved):
+    """A line is appended in the editor, and the browser sends either LF or CRLF throughout.
+
+    Unchanged lines keep their stored endings. The new line gets the most common one, which is LF in the mixed case.
+    """
     config = store.config("/app/")
     with mounted(store) as browser:
         for submitted in ("a\nb\nc\n", "a\r\nb\r\nc\r\n"):
@@ -150,11 +170,13 @@ def test_editing_keeps_line_endings(store, stored, saved):
 
 
 def test_frames_are_shown_without_source_lines_and_messages():
+    """While values are hidden, a traceback keeps only its locations, because code and messages can contain data."""
     frame = '  File "/srv/app.py", line 3, in send'
     assert Values(SchemaIndex()).traceback(f"Traceback:\n{frame}\n    send('key')\nKeyError: key\n") == frame
 
 
 def test_addresses_lose_only_their_passwords():
+    """The password here contains "@" and "/". The addresses in the second group have none, and stay as they are."""
     for given in ("amqp://ana:p@/ss@host:1", "ana:p@/ss@host:1", "redis://:p@/ss@host"):
         assert address(given) == given.replace("p@/ss", MASK)
     for given in ("host:1", "ssh://ana@host:1", "unix:///run/a@b"):
