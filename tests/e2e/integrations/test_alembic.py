@@ -1,4 +1,8 @@
-"""`upgrade_once` with PostgreSQL and Alembic's project template."""
+"""`upgrade_once` with PostgreSQL and Alembic's project template.
+
+`replica(ttl)` starts a process that migrates under `lock`, with that TTL in seconds. The only migration prints
+"migrating" and then waits for a line of input. The steps and checks that Django shares are in migrating.py.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +92,10 @@ def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> N
 def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(
     replica: partial[Subprocess], lock: coord.Lock
 ) -> None:
+    """The first process loses its lock in the middle of the migration, and must fail instead of committing.
+
+    The second one then finds the migration still to be done.
+    """
     with replica("2") as first:
         first.wait_for("migrating")
         with replica("30") as second:

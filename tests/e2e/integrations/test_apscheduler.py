@@ -1,4 +1,8 @@
-"""APScheduler in gunicorn workers: each tick runs in exactly one of them."""
+"""APScheduler in gunicorn workers: each tick runs in exactly one of them.
+
+`workers` is a gunicorn with three workers, each with a job that is due every second. `runs` lists the due time and the
+process ID of each run. `wait_for_runs` waits for more of them, and asserts that no tick has run twice.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,7 @@ def test_works(workers: Subprocess) -> None:
 
 
 def test_holder_killed(workers: Subprocess) -> None:
-    """Another worker runs the next ticks."""
+    """After kill -9 of the worker that runs the jobs, another worker runs the next ticks."""
     wait_for_runs(workers, 1)
 
     leader = runs(workers)[-1][1]
@@ -88,7 +92,7 @@ def test_holder_killed(workers: Subprocess) -> None:
 
 
 def test_server_restarted(workers: Subprocess, server: ServerProcess) -> None:
-    """The jobs keep running."""
+    """The jobs keep running after the coord server is killed and restarted."""
     wait_for_runs(workers, 1)
 
     server.crash()

@@ -1,4 +1,10 @@
-"""Celery with a filesystem broker: multiple beat instances, and workers with unique tasks."""
+"""Celery with a filesystem broker: multiple beat instances, and workers with unique tasks.
+
+`shop` starts beats and workers for the application in `SHOP`, and `shop.sent()` counts the tasks in the broker. The
+task "report" is due at the start, and then every hour or every PERIOD seconds. It prints whether the lock "stock" is
+free. The task "sync" runs only once at a time for each user, and is retried on a conflict. A beat logs `LEADS` when it
+is elected, and `SENDS` for each task.
+"""
 
 from __future__ import annotations
 
@@ -211,6 +217,11 @@ def test_works(shop: Shop, client: coord.Client) -> None:
 
 @pytest.mark.parametrize("when", ["checked", "recorded"])
 def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, when: str) -> None:
+    """A beat is suspended until another has taken over, and then resumes. The due task must be sent exactly once.
+
+    If the first beat had only "checked" the schedule, the second one sends it. If it had "recorded" the run, the first
+    one does.
+    """
     # The first beat suspends itself with a task due, before or after it has recorded the run.
     first = shop.beat(STOP_WHEN=when)
     until(lambda: state_of(first.pid) == "T", "the beat stops before it sends")
@@ -265,7 +276,7 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
 
 
 def test_server_restarted(shop: Shop, server: ServerProcess) -> None:
-    """The beat keeps sending."""
+    """A beat keeps sending tasks after the coord server is killed and restarted."""
     beat = shop.beat(PERIOD="0.3")
     beat.wait_for(SENDS)
 
@@ -299,7 +310,11 @@ def has_exited(pid: str) -> bool:
 
 
 def test_a_replaced_child_withdraws_its_keys(shop: Shop, client: coord.Client) -> None:
-    """It does so after the application's exit handlers. Its locks remain if another thread might be using them."""
+    """A worker's child exits after one task, which leaves a configuration, a registration and a lock open.
+
+    It withdraws them after the application's exit handler, which uses the lock to store the number of instances. The
+    lock remains if another thread might be using it, as in the cases "threaded" and "periodic".
+    """
     worker = shop.worker("--max-tasks-per-child=1")
     for name in ("alone", "threaded", "periodic"):
         shop.send("keep", name)

@@ -1,4 +1,8 @@
-"""A Django project that configures the server in its settings, run in gunicorn and as a leader command."""
+"""A Django project that configures the server in its settings, run in gunicorn and as a leader command.
+
+The view /reports/N takes the lock reports/N, in the namespace /shop/. `follow` starts a `LeaderCommand` that keeps
+storing its process ID while it leads, and `leader` reads that ID.
+"""
 
 from __future__ import annotations
 
@@ -107,6 +111,8 @@ def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, s
         until(lambda: leader(client) == command.pid, "it leads")
 
         server.crash()
+
+        # Only a command that still leads writes the key again.
         client.delete("/shop/leader")
         until(lambda: leader(client) == command.pid, "it leads")
 
@@ -117,6 +123,8 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
     with follow(tmp_path) as command, gunicorn(tmp_path, "shop.wsgi", "--preload") as (master, port):
         assert http_get(port, "/reports/7")[0] == 200
         until(lambda: leader(client), "the command leads")
+
+        # One lease is the command's, and one belongs to the worker that served the request.
         assert len(client.lease.list()) == 2
 
         for process in (command, master):

@@ -1,4 +1,9 @@
-"""`migrate_once` with PostgreSQL, as a management command and as a function."""
+"""`migrate_once` with PostgreSQL, as a management command and as a function.
+
+`replica(code)` starts a process that migrates under `lock`; `FUNCTION.format(ttl)` and `COMMAND` are the two ways. The
+first of two migrations prints "migrating" and then waits for a line of input. The steps and checks that Alembic shares
+are in migrating.py.
+"""
 
 from __future__ import annotations
 
@@ -96,6 +101,7 @@ def test_clean_shutdown(replica: partial[Subprocess], client: coord.Client) -> N
 
 
 def test_a_suspended_process_does_not_begin_the_next_migration(replica: partial[Subprocess], lock: coord.Lock) -> None:
+    """The process loses its lock during the first migration. It must fail before the second, 0002_next."""
     with replica(FUNCTION.format(2)) as process:
         process.wait_for("migrating")
 

@@ -13,6 +13,8 @@ from tests.support.waiting import until
 
 
 def test_a_drained_service_is_removed_everywhere() -> None:
+    """The only instance is drained, and must disappear from `coord render`, Prometheus's targets and a gRPC channel."""
+
     def rendered() -> int:
         store.refresh()
         return len(store.instances("orders"))
@@ -25,6 +27,8 @@ def test_a_drained_service_is_removed_everywhere() -> None:
     ):
         store = Store(client, lambda: None)
         assert rendered() == len(targets(client.instances())) == 1
+
+        # The channel has found the instance too.
         assert orders._newest() is not None
 
         client.drains("orders").add(reason="migration")

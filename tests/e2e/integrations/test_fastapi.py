@@ -1,4 +1,9 @@
-"""A FastAPI application with an explicit server URL, in uvicorn workers that are stopped and killed."""
+"""A FastAPI application with an explicit server URL, in uvicorn workers that are stopped and killed.
+
+`serving` runs the application with `number` workers. It registers as "orders", and runs a job every 500 ms; `runners`
+lists the process ID of each run. /reports/DAY takes the lock reports/DAY, and returns the setting "level" and the
+worker's process ID. `drain` is how many seconds it keeps serving after it has deregistered.
+"""
 
 from __future__ import annotations
 
@@ -97,6 +102,8 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
 
         until(lambda: len(runners(uvicorn)) >= 3, "the job runs")
         stop(uvicorn)
+
+        # The history has one record for each tick, so more runs than records would mean that a tick ran twice.
         assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
 
 
@@ -112,6 +119,8 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
         until(lambda: runners(uvicorn)[-1] not in (first, second), "a third one runs it")
 
         stop(uvicorn)
+
+        # The history has one record for each tick, so more runs than records would mean that a tick ran twice.
         assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
 
 

@@ -1,4 +1,8 @@
-"""A Flask application in gunicorn, with the server URL in its configuration."""
+"""A Flask application in gunicorn, with the server URL in its configuration.
+
+/reports/DAY takes the lock reports/DAY in the namespace /shop/; `LOCK` is the one for monday. With ``?wait``, the
+request holds it forever. Each worker registers gunicorn's address as "shop", with its process ID as metadata.
+"""
 
 from __future__ import annotations
 
@@ -117,6 +121,8 @@ def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) 
             return http_get(port, "/reports/monday")[0], http_get(port, "/ready")[0]
 
         wait_until_ready(port)
+
+        # These are the statuses of the view with the lock, and of /ready.
         assert statuses() == (200, 200)
 
         server.kill()

@@ -1,4 +1,8 @@
-"""gRPC with three servers."""
+"""gRPC with three servers.
+
+`shop` runs three processes that are registered as "orders". Their method Find returns the process ID, and Fence returns
+the fencing token that came with the call. The four tests that all clients share are in shop.py.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +85,7 @@ def call(shop: Shop) -> Iterator[Call]:
 
 
 async def test_asyncio(shop: Shop) -> None:
+    """Ten calls through an asyncio channel reach all three servers."""
     async with coord.aio.connect(shop.server.endpoint) as client:
         with coord.aio.use_as_default(client):
             async with async_channel("orders") as orders:
@@ -91,6 +96,7 @@ async def test_asyncio(shop: Shop) -> None:
 
 
 def test_health_and_fencing(shop: Shop) -> None:
+    """The servers answer gRPC's health check, and get a lock's token through metadata or through an interceptor."""
     with coord.use_as_default(shop.client), channel("orders") as orders, shop.client.lock("stock") as held:
         check = orders.unary_unary("/grpc.health.v1.Health/Check")
         assert check(b"") == b"\x08\x01"  # a HealthCheckResponse with the status SERVING

@@ -1,4 +1,8 @@
-"""httpx with three uvicorn instances."""
+"""httpx with three uvicorn instances.
+
+`shop` runs the instances, which are registered as "orders" and respond with their process ID. `URL` names that service.
+The four tests that all clients share are in shop.py.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ def call(shop: Shop) -> Iterator[Call]:
 
 
 async def test_asyncio(shop: Shop) -> None:
+    """Three requests through the asyncio transport reach three different instances."""
     mounts = {"all://*.coord.internal": async_transport()}
     async with coord.aio.connect(shop.server.endpoint) as client, httpx2.AsyncClient(mounts=mounts) as http:
         with coord.aio.use_as_default(client):

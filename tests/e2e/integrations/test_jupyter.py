@@ -1,4 +1,7 @@
-"""Cells that use coord in a real kernel, whose event loop runs while it executes them."""
+"""Cells that use coord in a real kernel, whose event loop runs while it executes them.
+
+`notebook.run` executes a cell and asserts that it succeeds. `client` uses the same server from outside the kernel.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Labeling the leader's pod. A small HTTPS server stands in for the Kubernetes API."""
+"""Labeling the leader's pod. A small HTTPS server stands in for the Kubernetes API.
+
+`cluster.start(pod)` runs a process that campaigns in the election "orders" with a TTL of 2 s, and labels its pod while
+it leads. `cluster.wait_for_leader(*pods)` waits until exactly these pods have the label, or none of them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""An application whose log messages include its lock."""
+"""An application whose log messages include its lock.
+
+The program holds the lock "stock" with a TTL of 1 s, and logs "working with TOKEN" followed by the locks that the
+filter adds. After a loss it logs "lost", and then acquires the lock again. `logged_tokens` returns the tokens for which
+the filter named the same lock and token.
+"""
 
 from __future__ import annotations
 

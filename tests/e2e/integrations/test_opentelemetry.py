@@ -1,4 +1,8 @@
-"""An application whose spans are exported by the OpenTelemetry SDK."""
+"""An application whose spans are exported by the OpenTelemetry SDK.
+
+Inside a span "first", the program takes a lock and then keeps putting a key, each time in a span "request". It prints
+each finished span as its name, "root" or "child", "ok" or the type of its error, and its number of retries.
+"""
 
 from __future__ import annotations
 

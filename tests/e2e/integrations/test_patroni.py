@@ -1,4 +1,8 @@
-"""Patroni decides which of two PostgreSQL servers is the primary. It uses coord's server through the JSON gateway."""
+"""Patroni decides which of two PostgreSQL servers is the primary. It uses coord's server through the JSON gateway.
+
+`nodes` are the running primary and standby. Their table "orders" has one row with the number 1, and `node.orders()`
+returns the numbers that a node has.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A real Prometheus finds the instances in coord's registry and reads their metrics."""
+"""A real Prometheus finds the instances in coord's registry and reads their metrics.
+
+`serving` runs a program and yields its process and address. `SHOP` registers itself and holds a lock, both with a TTL
+of 2 s. `DISCOVERY` publishes the registry over HTTP and in targets.json, which Prometheus reads as its jobs "http" and
+"file". `discovered` returns the addresses that it publishes over HTTP.
+"""
 
 from __future__ import annotations
 

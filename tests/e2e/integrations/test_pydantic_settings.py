@@ -1,4 +1,8 @@
-"""Settings of an application that gunicorn preloads before forking its workers."""
+"""Settings of an application that gunicorn preloads before forking its workers.
+
+`web` is a gunicorn with one worker, and `web.shows(...)` returns whether that worker has these settings. At the start,
+the key /app/workers is 2, an environment variable sets `level`, and an argument sets `region`.
+"""
 
 from __future__ import annotations
 

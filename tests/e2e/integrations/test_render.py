@@ -2,6 +2,10 @@
 
 The configurations are the templates in docs/integrations/render.md, but with retries disabled, so any request sent to
 an instance that has closed its port fails.
+
+An `Instance` is a registered HTTP server that responds with its port. A `Proxy` runs HAProxy or nginx together with the
+`coord render` that configures it; `lists` looks for an instance in its file, and `hashes` returns the configurations
+that were checked or reloaded. A `Visitor` keeps sending requests to a proxy, and records each response or error.
 """
 
 from __future__ import annotations
@@ -259,6 +263,7 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
             instances.append(new)
 
     for visitor in visitors:
+        # A failed request would have recorded an error instead of a port.
         assert set(visitor.responses) <= ports
     for proxy in proxies:
         reloaded = proxy.hashes("reloaded")
@@ -349,6 +354,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         visitor = stack.enter_context(Visitor(proxy))
         until(lambda: len({response[0] for response in recent()}) == 2, "both services get requests")
 
+        # gunicorn replaces its workers, which must not change the proxy's configuration.
         old_worker = workers()[address]
         kept.signal(signal.SIGHUP)
         until(lambda: workers()[address] != old_worker, "a new worker has taken over")  # KeyError in a gap
@@ -356,17 +362,20 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         assert not proxy.hashes("reloaded"), "the service was never unavailable"
 
         with coord.connect(endpoint, timeout=20) as client:
+            # The other service is drained, and then stopped.
             client.drains("orders").add(f"127.0.0.1:{other_port}", reason="maintenance")
         until(lambda: {response[0] for response in recent()} == {str(port)}, "the drained service gets no requests")
         stopped.signal(signal.SIGTERM)
         assert stopped.wait_for_exit() == 0, stopped.text
 
+        # The coord server restarts. `recent()` fails unless requests are answered meanwhile.
         server.stop()
         recent()
         server.start()
         set_config(level="b")
         until(lambda: recent()[0][2:] == ["b1"], "changes arrive after the restart")
 
+        # It loses its data. The proxy keeps the level "b", and adds the new key to it.
         server.kill()
         server.lose_data()
         recent()

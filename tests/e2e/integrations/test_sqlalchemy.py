@@ -1,4 +1,9 @@
-"""`fence` with PostgreSQL. tests/integrations/test_sqlalchemy.py covers SQLite."""
+"""`fence` with PostgreSQL. tests/integrations/test_sqlalchemy.py covers SQLite.
+
+`engine` has a table with one row. `write(engine, held, name)` stores a name in it, in a transaction that is fenced with
+that lock, and `writer_of` reads it. `revoke_unnoticed` ends a lease from another client, so that its holder does not
+know immediately.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +120,10 @@ def test_server_restarted(engine: Engine, client: coord.Client, server: ServerPr
 
 
 def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coord.Client) -> None:
-    """The next owner must not read data that the previous one is about to change."""
+    """The old owner loses its lock with a fenced transaction still open. The next owner's `fence` must wait for it.
+
+    Otherwise the next owner could read data that the previous one is about to change.
+    """
     old = client.lock("stock").acquire()
     with engine.begin() as connection:
         fence(connection, old)
@@ -128,6 +136,7 @@ def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coor
 
 
 async def test_asyncio(engine: Engine, url: str, endpoint: str) -> None:
+    """`fence` accepts an asyncio lock in an `AsyncSession`, through `run_sync`, and the write is committed."""
     asynchronous = create_async_engine(url)
     async with (
         coord.aio.connect(endpoint) as client,
