@@ -1,4 +1,8 @@
-"""Clients that flood one connection and read no response. Without limits, each flood takes 500 MB or more."""
+"""Clients that flood one connection and read no response. Without limits, each flood takes 500 MB or more.
+
+`filled_server` yields a server with 11 MB of data, a normal client, and the raw socket of the greedy one. `EVERYTHING`
+reads 10 MB of that data. Each entry of `FLOODS` is a number of identical calls.
+"""
 
 import re
 import socket
@@ -98,6 +102,7 @@ def peak_megabytes(server: ServerProcess) -> int:
 
 @pytest.mark.parametrize("name", FLOODS)
 def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
+    """During the flood, the normal client reads and watches, and the server's peak memory grows by less than 400 MB."""
     with filled_server(FLOODS[name].members) as (server, client, greedy):
         before = peak_megabytes(server)
 
@@ -114,6 +119,10 @@ def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
 
 
 def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> None:
+    """The client reads no response, so the server holds back its later reads to limit memory.
+
+    Cancelling the earlier ones must free that memory, or the last read would wait forever.
+    """
     http = H2Connection()
 
     # Ten large reads on one connection, of which all but the last are given up.

@@ -1,6 +1,11 @@
 """In a three-member cluster, no request deposes the leader, expires a lock with a 2 s TTL, or fails another client.
 
 ``--keys=300000`` is the full size; it needs an idle machine.
+
+`cluster.leader` and `cluster.follower` send raw requests to these members. `cluster.fill()` creates `cluster.keys`
+keys, 30,000 by default, in the range `ALL`. The main checks are in `cluster.undisturbed()`: during its block, it holds
+such a lock and keeps using both members, and afterwards it asserts that no request failed, that the lock's lease is
+alive, and that there was no election.
 """
 
 from __future__ import annotations
@@ -95,6 +100,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 @pytest.mark.parametrize("end", ["revoke", "expiry"])
 def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
+    """A lease with all keys attached is revoked or expires, which deletes them in one step."""
     lease = cluster.leader.grant(3).ID
 
     # Attach all keys to the lease, and keep it alive meanwhile.
@@ -116,6 +122,7 @@ def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
 
 
 def test_reads_and_compares(cluster: Cluster) -> None:
+    """Ten comparisons over all keys, 1500 concurrent sorted reads, and a transaction that reads all keys."""
     cluster.fill()
     oldest = pb.RangeRequest(key=b"k/", range_end=b"k/0001000", limit=1, sort_target="CREATE", sort_order="ASCEND")
     exist = compare(ALL[0], "mod_revision", ">", 0, ALL[1])
@@ -135,6 +142,10 @@ DELETES: dict[str, Callable[[Wire], int]] = {
 
 @pytest.mark.parametrize(("kind", "watched"), [("plain", True), ("prev_kv", False), ("txn", False)])
 def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
+    """All keys are deleted in one request, in one of three ways, and the history is then compacted.
+
+    If `watched`, a watcher of the range must get all deletions in one response.
+    """
     cluster.fill()
     with closing(cluster.leader.watch()) as watch:
         watch.create(*ALL if watched else (b"nothing",))
@@ -146,6 +157,7 @@ def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
 
 
 def test_a_recursive_read_and_delete_in_v2(cluster: Cluster) -> None:
+    """Each key is 100 levels deep, the most that is allowed, so by default the tree has about 20,000 nodes."""
     for number in range(cluster.keys // 150):
         assert v2_client.keys(cluster.leader.server, "PUT", f"/top/{number}" + "/d" * 98).status == 201
 
@@ -155,6 +167,7 @@ def test_a_recursive_read_and_delete_in_v2(cluster: Cluster) -> None:
 
 
 def test_a_transaction_with_many_watchers(cluster: Cluster) -> None:
+    """One transaction puts 128 keys. Each watcher of the range, 500 by default, gets them in one response."""
     with closing(cluster.leader.watch()) as watch:
         for _ in range(watchers := cluster.keys // 60):
             watch.create(*ALL)
@@ -165,6 +178,7 @@ def test_a_transaction_with_many_watchers(cluster: Cluster) -> None:
 
 
 def test_a_new_leader_with_many_leases(cluster: Cluster) -> None:
+    """Leadership moves to the follower, which must take over 20,000 leases by default. That counts as one election."""
     for _ in range(cluster.keys // 1500):
         cluster.together(methods.LEASE_GRANT, [pb.LeaseGrantRequest(TTL=3600)] * 1000)
 

@@ -69,12 +69,17 @@ def endpoint() -> Iterator[str]:
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_churn_reaches_every_view(endpoint: str) -> None:
+    """Of 10,000 instances, 500 change their address and 250 leave, and 250 new ones join.
+
+    Each of 100 views must report exactly these changes, and end with the same instances as a new read.
+    """
     async with (
         coord.aio.connect(endpoint, timeout=60) as registrar,
         coord.aio.connect(endpoint, timeout=60) as observer,
         AsyncExitStack() as views,
         asyncio.TaskGroup() as group,
     ):
+        # The instances that will leave are real registrations. Those that stay are written directly, which is faster.
         lease = (await registrar.lease.grant(600)).id
         await put(registrar, [make_instance(number) for number in range(LEAVE, INSTANCES)], lease)
         leaving = await asyncio.gather(*(registered(registrar, number) for number in range(LEAVE)))
@@ -83,9 +88,12 @@ async def test_churn_reaches_every_view(endpoint: str) -> None:
         counters = [ChangeCounter() for _ in opened]
         listening = [group.create_task(counter.listen(view)) for counter, view in zip(counters, opened, strict=True)]
 
+        # The updates, the departures, and the arrivals.
         await put(registrar, [make_instance(number, "second") for number in range(LEAVE, LEAVE + UPDATE)], lease)
         await asyncio.gather(*(registration.close() for registration in leaving))
         await asyncio.gather(*(registered(registrar, INSTANCES + number) for number in range(JOIN)))
+
+        # The event is set once a view has reported the expected number of each kind of change.
         for counter in counters:
             await counter.everything.wait()
 

@@ -1,4 +1,10 @@
-"""Snapshot transfer between members with a broken link, a crashing receiver or a slow link."""
+"""Snapshot transfer between members with a broken link, a crashing receiver or a slow link.
+
+A fleet is a cluster in which each member's peer port is behind a proxy. The proxy can limit the rate and break
+connections, and `reply_bytes` counts what it has sent to each process ID. `behind` is a fleet with a stopped follower
+that has missed `PAYLOAD` bytes (12 MB) and needs a snapshot. At `RATE`, fetching that takes two seconds.
+`fleet.hashes()` is the set of the members' hashes, so one element means equal data.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +43,7 @@ def behind() -> Iterator[tuple[Fleet, Slot]]:
 
 
 def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
+    """The transfer is interrupted at 20%, 40% and 70%. It must continue each time, and not send everything again."""
     fleet, late = behind
     leader = fleet.leader()
 
@@ -64,6 +71,7 @@ def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
 
 
 def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Slot]) -> None:
+    """The leader is killed after sending 30%. The receiver must drop that part and fetch the new leader's snapshot."""
     fleet, late = behind
     leader = fleet.leader()
 
@@ -81,6 +89,7 @@ def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Slot]
 
 
 def test_a_slow_link_full_of_entries_costs_no_heartbeat() -> None:
+    """Large entries fill the link to one follower. If heartbeats queued up behind them, it would lose its leader."""
     with fleet_of(3) as fleet:
         leader = fleet.leader()
         slow = next(slot for slot in fleet.members if slot is not leader)
