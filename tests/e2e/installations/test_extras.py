@@ -33,6 +33,10 @@ PAGES = {
 
 @pytest.mark.parametrize("page", PAGES)
 def test_examples_run_with_the_oldest_versions(page: str, wheel: Path, tmp_path: Path) -> None:
+    """Installs the oldest allowed versions of what a page needs, as listed in `PAGES`, into a new environment.
+
+    `check_programs` then runs the page's Python examples, and asserts that they print what the page says.
+    """
     python = tmp_path / "venv/bin/python"
     uv("venv", "--python", sys.executable, tmp_path / "venv")
     uv(

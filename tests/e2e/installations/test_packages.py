@@ -1,4 +1,7 @@
-"""The sdist and the wheel are complete and have valid metadata, and the wheel is enough to follow the tutorial."""
+"""The sdist and the wheel are complete and have valid metadata, and the wheel is enough to follow the tutorial.
+
+`wheel` is the path of a newly built wheel. The sdist is next to it.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,7 @@ def test_the_wheel_contains_every_file_of_the_package(wheel: Path) -> None:
 
 @pytest.mark.slow
 def test_the_tutorial_runs_with_the_wheel_in_an_empty_environment(wheel: Path, tmp_path: Path) -> None:
+    """Only the wheel and its console extra are installed, so a missing file or dependency makes the tutorial fail."""
     venv = tmp_path / "venv"
     folder = tmp_path / "tutorial"
     folder.mkdir()

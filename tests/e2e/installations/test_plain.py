@@ -1,4 +1,7 @@
-"""An editable installation without extras, in a project that contains the clone, as after ``uv add ./coord``."""
+"""An editable installation without extras, in a project that contains the clone, as after ``uv add ./coord``.
+
+`project` is that project's directory, with the clone in coord/ and the environment in .venv/.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,10 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_python_and_mypy_find_only_coord_beside_its_clone(project: Path) -> None:
+    """The clone's folder is also called "coord", and could shadow the package for a script next to it.
+
+    The clone's other top-level names must not become importable either.
+    """
     (project / "main.py").write_text(
         "import coord, coord.integrations.logging, importlib.util\n"
         "lock: coord.Lock = coord.lock('a')\n"
@@ -49,6 +56,7 @@ def test_python_and_mypy_find_only_coord_beside_its_clone(project: Path) -> None
 
 
 def test_every_command_can_be_loaded(project: Path) -> None:
+    """`walk` loads every subcommand, which fails if one of them imports an extra's package at the top of its module."""
     program = "from tools.docs.commands import walk; assert walk()"
     subprocess.run([project / ".venv/bin/python", "-c", program], cwd=ROOT, check=True)
 
@@ -68,6 +76,7 @@ def test_every_command_can_be_loaded(project: Path) -> None:
     ],
 )
 def test_a_command_names_its_extra_and_writes_nothing(project: Path, tmp_path: Path, words: str, extra: str) -> None:
+    """Each command needs an extra that is not installed. It must say which one before it creates any file."""
     command = [str(project / ".venv/bin/coord"), *words.split()]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
 
@@ -78,6 +87,10 @@ def test_a_command_names_its_extra_and_writes_nothing(project: Path, tmp_path: P
 
 
 def test_an_http_check_needs_no_extra(project: Path, tmp_path: Path, coord_client: coord.Client) -> None:
+    """`coord register --check-http` runs without any HTTP library installed.
+
+    Its instance can be picked only once the check of a local web server has passed.
+    """
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         address = f"127.0.0.1:{server.server_port}"
