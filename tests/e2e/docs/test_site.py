@@ -1,4 +1,8 @@
-"""The built site has an entry for every public name, no broken links, and no resources from other hosts."""
+"""The built site has an entry for every public name, no broken links, and no resources from other hosts.
+
+`pages()` maps each URL to its HTML. An entry is the block that documents one object in the API reference, and
+`entries()` maps dotted names to their HTML. `report` fails the test if its list of problems is not empty.
+"""
 
 from __future__ import annotations
 
@@ -68,11 +72,13 @@ def public_members(kind: type) -> Iterator[tuple[str, object]]:
 
 
 def test_every_public_name_has_an_anchor() -> None:
+    """Each name that the public modules export can be linked to, as an `id` on some page."""
     found = set().union(*map(anchors, pages()))
     report([path for path, value in public_names() if path not in found and not inspect.ismodule(value)])
 
 
 def test_every_function_class_and_method_has_an_entry_with_its_signature() -> None:
+    # An object can be exported under several names, and needs an entry under only one of them.
     paths = defaultdict(list)
     for path, value in public_names():
         if inspect.isfunction(value) or inspect.isclass(value):
@@ -85,6 +91,7 @@ def test_every_function_class_and_method_has_an_entry_with_its_signature() -> No
         if inspect.isclass(value):
             expected |= {f"{path}.{name}": member for name, member in public_members(value)}
 
+    # Make sure that the collection above found something.
     assert {"coord.Lock.acquire", "coord.aio.Client.lock", "coord.integrations.fastapi.Coord"} <= expected.keys()
     report([f"{path} has no entry" for path in expected if path not in entries()])
     functions = [path for path, value in expected.items() if inspect.isfunction(value)]
@@ -92,7 +99,10 @@ def test_every_function_class_and_method_has_an_entry_with_its_signature() -> No
 
 
 def test_every_public_attribute_is_documented() -> None:
-    """The site is built without importing the code, so it can miss an attribute because of how it is assigned."""
+    """Each member of a class in `LISTING`, the file that lists the public API, must appear on the site.
+
+    The site is built without importing the code, so it can miss an attribute because of how it is assigned.
+    """
     checked = set()
     missing = []
     for path in re.findall(r"^[\w.]+", LISTING.read_text("utf-8"), re.M):
@@ -113,7 +123,7 @@ def test_every_public_attribute_is_documented() -> None:
 
 
 def test_signatures_are_wrapped() -> None:
-    """Without a formatter in the environment, each signature is one line."""
+    """No line of a signature exceeds 120 characters. Without a formatter, the build leaves each one on one line."""
     too_long = []
     for path, entry in entries().items():
         for signature in re.findall(r'<div class="doc-signature.*?</pre>', entry, re.S):
@@ -124,12 +134,14 @@ def test_signatures_are_wrapped() -> None:
 
 
 def test_all_options_of_all_commands_are_listed() -> None:
+    """`walk()` returns `coord` and all its subcommands. Their positional arguments, which have no "-", are left out."""
     options = {option for command in walk().values() for parameter in command.params for option in parameter.opts}
     page = pages()["/reference/commands/"]
     report([option for option in options if option[0] == "-" and f"<code>{option}</code>" not in page])
 
 
 def test_all_server_flags_are_listed() -> None:
+    """Flags without a help text are exempt."""
     page = pages()["/reference/server-flags/"]
     report([name for name, flag in FLAGS.items() if flag.text and f"<code>--{name}</code>" not in page])
 
@@ -154,6 +166,9 @@ def test_the_site_has_the_logo_of_the_console() -> None:
 
 
 def test_nothing_is_loaded_from_other_hosts() -> None:
-    """The theme loads Mermaid from a CDN as soon as a page has an element of that class."""
+    """No script, style, image or frame has an external URL, and no element has the class "mermaid".
+
+    The theme loads Mermaid from a CDN as soon as a page has an element of that class.
+    """
     external = re.compile(r'<(?:script|link|img|iframe) [^>]*(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"')
     report([f"{url}: {found}" for url, page in pages().items() for found in external.findall(page)])
