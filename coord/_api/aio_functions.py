@@ -937,8 +937,9 @@ def config(
             and hostname. The history also names the client's user.
         on_change: Called with each change after the initial read, in a task (asyncio) or a thread. Calls never overlap.
             A call that raises is retried until it succeeds.
-        report: Whether to publish the model's schema and the applied revision, for `check` and `status`. This happens
-            in the background, and is skipped if the user lacks permission.
+        report: Whether to publish the model's schema and the applied revision, for `check` and `status`, and an
+            `on_change` that hangs or keeps failing, for `doctor`. This happens in the background, and is skipped if the
+            user lacks permission.
         timeout: The timeout of the initial read, in seconds. Defaults to the client's timeout.
 
     Raises:

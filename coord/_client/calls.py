@@ -49,6 +49,7 @@ class Call(NamedTuple, Generic[T]):
         repeatable: Whether the caller repeats this write after `OutcomeUnknown`. It then gets that error as soon as the
             member is silent or has lost its leader, instead of at the deadline.
         needs_leader: Whether the leader is involved, although the call is neither `write` nor `linearizable`.
+        silent: Whether a failure is kept from the health monitor, because nothing depends on the call.
     """
 
     method: Method
@@ -60,6 +61,7 @@ class Call(NamedTuple, Generic[T]):
     metadata: tuple[tuple[str, str], ...] = ()
     repeatable: bool = False
     needs_leader: bool = False
+    silent: bool = False
 
     def raise_unless_done(self, error: CoordError) -> None:
         """Raise the call's error, unless it proves that an earlier attempt was applied.

@@ -12,6 +12,7 @@ coroutines.py, which explains how one algorithm serves both threads and asyncio.
       txn_builder     collects a transaction step by step
       watch_spec      the options of a watch, its buffer size and its heartbeat
       process_key     the key that names the process behind a lease
+      problems        what fails or waits in a process, as that key lists it
 
     The application's arguments and functions
       durations       durations and timeouts

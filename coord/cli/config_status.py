@@ -9,10 +9,14 @@ from dataclasses import asdict
 from typing import Final
 
 import coord
+from coord._client.diagnostics.process_checks import check_processes, read_problems
 from coord._core.coroutines import run_blocking
+from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
+from coord._core.problems import untrusted_text
 from coord._core.waiting import Mailbox
 from coord.cli import output
+from coord.cli.operations import show_findings
 from coord.errors import CoordError, PermissionDenied
 from coord.recipes.config.checks import describe_processes, unknown_fields
 from coord.recipes.config.reports import ConfigStatus, ProcessStatus, read_reports_by_key, read_schemas
@@ -33,6 +37,20 @@ def show(status: ConfigStatus, *, as_json: bool) -> None:
 
     rows = ((process.name, _revision(process, status.revision), state, _detail(process)) for process, state in states)
     output.table(("PROCESS", "REVISION", "STATE", "DETAIL"), rows)
+
+
+def show_problems(config: coord.Config, timeout: Timeout) -> None:
+    """Print the problems that processes report for a configuration; nothing if the user may not read them."""
+    try:
+        reporters = run_blocking(read_problems(config._retrier(timeout)))
+    except PermissionDenied:
+        return
+
+    stored_name = untrusted_text(config.prefix)
+    own = [problem for problem in reporters if problem.kind == "config" and problem.name == stored_name]
+    if own:
+        output.line("")
+        show_findings(check_processes({problem: reporters[problem] for problem in own}))
 
 
 def _revision(process: ProcessStatus, latest: int) -> str:

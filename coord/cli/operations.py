@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from dataclasses import asdict
+from typing import TYPE_CHECKING
 
 import click
 
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Command
+
+if TYPE_CHECKING:
+    from coord.types import Finding
 
 KINDS = ("locks", "elections", "services", "queues", "jobs", "configs")
 WARNINGS_ONLY = 3
@@ -42,16 +47,11 @@ def doctor(options: Options) -> None:
         output.as_json({"findings": [asdict(finding) for finding in findings]})
     elif not findings:
         output.line("No problems found.")
-        output.line("Checked: the servers, locks, queues, periodic jobs, configurations and registered instances.")
-        output.line("A service that has no registered instance cannot be checked.")
+        output.line("Checked: the servers, locks, queues, jobs, configurations, instances, and what processes report.")
+        output.line("Invisible: a client without a lease, a frozen process, a hung leader, an election without")
+        output.line("candidates, and a service without instances unless a caller reports it.")
     else:
-        for finding in findings:
-            subject = f"{finding.kind} {finding.name}".strip()
-            summary = f"{finding.severity}: {subject}: {finding.message}"
-            if finding.error:
-                summary += f": {finding.error}"
-            output.line(summary)
-            output.line(f"  {finding.advice}")
+        show_findings(findings)
 
     severities = {finding.severity for finding in findings}
     if "error" in severities:
@@ -59,3 +59,14 @@ def doctor(options: Options) -> None:
     if "warning" in severities:
         sys.exit(WARNINGS_ONLY)
     sys.exit(0)
+
+
+def show_findings(findings: Iterable[Finding]) -> None:
+    """Print each finding, with its advice on a second line."""
+    for finding in findings:
+        subject = f"{finding.kind} {finding.name}".strip()
+        summary = f"{finding.severity}: {subject}: {finding.message}"
+        if finding.error:
+            summary += f": {finding.error}"
+        output.line(summary)
+        output.line(f"  {finding.advice}")

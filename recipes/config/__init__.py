@@ -20,6 +20,7 @@ and the background task that drives it is in recipes/_base/views/view.py.
 
     For tools that do not have the model
       reports          each process publishes its schema, and the revision that it has applied
+      callback_report  tells `doctor` of an `on_change` that hangs or keeps failing
       json_schema      describes a model as a JSON Schema
       checks           checks raw values against the published schemas
       history_events   decodes changes and reports for ``coord history``

@@ -7,9 +7,10 @@ Start with `election.py`. Two mechanisms are shared with other recipes, and are 
 
 In this folder::
 
-    election      the public class: campaign, resign and observe
-    leadership    the guard of a leader
-    candidates    the stored candidates, and an observer that follows the leader
-    candidacy     the continuous campaign behind `transitions`
-    leader_only   the loop that runs a decorated function again in each term
+    election         the public class: campaign, resign and observe
+    leadership       the guard of a leader
+    candidates       the stored candidates, and an observer that follows the leader
+    candidacy        the continuous campaign behind `transitions`
+    leader_only      the loop that runs a decorated function again in each term
+    restart_report   tells `doctor` that this function keeps failing
 """

@@ -130,6 +130,7 @@ class Client(ClientBase, Recipes):
             self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._server_address.revive
         )
         self._tasks = BackgroundTasks(self._unchecked_backend)
+        self._unchecked_backend.publish_failures(self._tasks.failures)
 
     def __enter__(self) -> Self:
         return self
@@ -621,7 +622,7 @@ class Client(ClientBase, Recipes):
         Provisional: this method and its result may change in a minor release.
 
         Args:
-            lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
+            lock_graph: The locks to check for deadlocks and long waits; by default those that `inventory` finds.
             hashes: Compare the members' data, which makes each of them read its whole database.
             timeout: How long to wait for each server.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
 from typing import Any, Final
 
 from coord.console.account import Account
@@ -44,6 +45,12 @@ async def counts(account: Account) -> dict[str, int]:
     return numbers
 
 
+async def findings_about(account: Account, kind: str, name: str) -> list[Finding]:
+    """Return the findings about one object. This costs no read, because the sidebar of every page needs them all."""
+    findings, _ = await _survey(account)
+    return [finding for finding in findings or () if finding.kind == kind and finding.name == name]
+
+
 async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | None]:
     """Return the findings and the names of all objects. Each is None if it is not available."""
 
@@ -66,21 +73,39 @@ async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | N
     if findings is None:
         return None, names
 
-    lost = [_finding_for(loss) for loss in account.feed.lost_services.confirmed.values()]
-    by_severity = sorted([*lost, *findings], key=lambda finding: _SEVERITIES.index(finding.severity))
-    return by_severity, names
+    findings = _with_lost_services(findings, account.feed.lost_services.confirmed)
+    return sorted(findings, key=lambda finding: _SEVERITIES.index(finding.severity)), names
 
 
-def _finding_for(loss: Loss) -> Finding:
+def _with_lost_services(findings: list[Finding], losses: Mapping[str, Loss]) -> list[Finding]:
+    """Add one finding for each lost service. It replaces and quotes those of the callers that miss the service."""
+    reported: dict[str, list[Finding]] = {service: [] for service in losses}
+    others = []
+    for finding in findings:
+        if finding.check == "process" and finding.kind == "service" and finding.name in losses:
+            reported[finding.name].append(finding)
+        else:
+            others.append(finding)
+
+    lost = [_finding_for(loss, reported[service]) for service, loss in losses.items()]
+    return [*lost, *others]
+
+
+def _finding_for(loss: Loss, reported: list[Finding]) -> Finding:
     """Describe a lost service. Its process may have crashed, hung or lost its connection, so no cause is given."""
     elapsed = duration(time.time() - loss.time)
+    message = f"no instance is registered; the last registration ended {elapsed} ago without deregistering"
+    advice = "Check that its processes run and can reach the cluster."
+    if not reported:
+        advice += " `coord doctor` cannot see this problem."
+
     return Finding(
         severity="warning",
         check="availability",
         kind="service",
         name=loss.instance.service,
-        message=f"no instance is registered; the last registration ended {elapsed} ago without deregistering",
-        advice="Check that its processes run and can reach the cluster. `coord doctor` cannot see this problem.",
+        message="; ".join([message, *(finding.message for finding in reported)]),
+        advice=advice,
     )
 
 

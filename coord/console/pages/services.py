@@ -15,6 +15,7 @@ from coord.console.feed import SERVICES
 from coord.console.lost_services import Loss
 from coord.console.masking import address, clip
 from coord.console.page import Action, Field, PageRequest, Prompt
+from coord.console.pages.overview import findings_about
 from coord.errors import UsageError
 from coord.types import ProcessInfo
 
@@ -95,7 +96,7 @@ async def services(page: PageRequest) -> dict[str, Any]:
 
 
 async def service(page: PageRequest) -> dict[str, Any]:
-    """Show the instances and drains of one service."""
+    """Show the findings, instances and drains of one service."""
     name = page.text("name")
     drains = await page.client.drains(name).list()
     summaries = await _summaries(page.account)
@@ -113,6 +114,7 @@ async def service(page: PageRequest) -> dict[str, Any]:
 
     departures = [departure for departure in page.account.feed.departures if departure.service == name]
     return {
+        "findings": await findings_about(page.account, "service", name),
         "instances": None if summaries is None else page.paginate(instances),
         "drains": page.paginate(drains, "drains", size=10),
         "departures": page.paginate(departures, "left", size=10),
