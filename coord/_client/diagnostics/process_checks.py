@@ -21,11 +21,11 @@ Reporters = Mapping[Problem, Collection[str]]
 """The names of the processes that report each problem."""
 
 _ADVICE_ON_ERRORS: Final = {
-    "config": "See the traceback in the log of such a process. The call is retried until it succeeds.",
-    "election": "See the traceback in the log of such a process. It campaigns again after each failure.",
-    "queue": "See the traceback in the log of such a process. The jobs are retried until they are dead.",
-    "service": "See the log of such a process. CallTimeout means that the check hangs, CheckFailed that it is false.",
-    "task": "See the log or `client.failures` of such a process. Remove the cause, and restart the process.",
+    "config": "See the traceback in the process's log. The call is retried until it succeeds.",
+    "election": "See the traceback in the process's log. It campaigns again after each failure.",
+    "queue": "See the traceback in the process's log. The jobs are retried until they are dead.",
+    "service": "See the process's log. CallTimeout means that the check hangs, CheckFailed that it returns False.",
+    "task": "See the process's log or `client.failures`. Remove the cause, and restart the process.",
 }
 _OTHER_ADVICE: Final = {
     "barrier": "Look for a party that is not listed. `coord doctor -w json` names all that wait.",
@@ -35,7 +35,7 @@ _OTHER_ADVICE: Final = {
     "party": "Check the processes that should join.",
     "service": "Compare the name and the namespace with `coord services`, and check that its processes run.",
 }
-_DEFAULT_ADVICE: Final = "See the log of such a process."
+_DEFAULT_ADVICE: Final = "See the process's log."
 
 
 async def read_problems(retrier: Retrier) -> Reporters:
