@@ -1,0 +1,56 @@
+"""`coord doctor` and `coord config status` print the problems that processes report."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+
+import coord
+from coord.errors import PermissionDenied
+from tests.support.cli import run_cli
+from tests.support.problems import problem, store_process
+
+
+@pytest.fixture
+def client(endpoint: str, prefix: bytes) -> Iterator[coord.Client]:
+    with coord.connect(endpoint, namespace=prefix) as client:
+        yield client
+
+
+@pytest.fixture
+def cli(capsys, endpoint: str, prefix: bytes):
+    return partial(run_cli, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
+
+
+def test_doctor_escapes_a_problem_and_names_its_processes_in_json(client, cli):
+    store_process(client, [problem("config", "/app/", "\x1b[2J\n\ud800", severity="warning", error="OSError")])
+
+    status, output, _ = cli("doctor")
+    assert status == 3
+    assert r"warning: config /app/: \x1b[2J\n\ud800 (OSError); reported by 1 process: web1 (pid 7)" in output
+
+    _, output, _ = cli("-w", "json", "doctor")
+    (finding,) = [finding for finding in json.loads(output)["findings"] if finding["check"] == "process"]
+    assert finding["processes"] == ["web1 (pid 7)"]
+
+
+def test_config_status_prints_only_the_problems_of_its_configuration(client, cli):
+    store_process(client, [problem("config", "/app/"), problem("config", "/other/"), problem("latch", "/app/")])
+
+    status, output, _ = cli("config", "status", "/app")
+
+    assert status == 0
+    findings = [line for line in output.splitlines() if line.startswith("info: ")]
+    assert findings == ["info: config /app/: it fails; reported by 1 process: web1 (pid 7)"]
+
+
+def test_config_status_prints_only_the_table_for_a_user_who_may_not_read_process_keys(cli, monkeypatch):
+    async def deny(_retrier):
+        raise PermissionDenied("permission denied")
+
+    monkeypatch.setattr("coord.cli.config_status.read_problems", deny)
+
+    assert cli("config", "status", "/app/") == (0, "PROCESS  REVISION  STATE  DETAIL\n", "")

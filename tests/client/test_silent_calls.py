@@ -1,0 +1,38 @@
+"""A failed write of the client's problems is no sign of an outage."""
+
+from __future__ import annotations
+
+import logging
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+import coord
+from coord._backend.requests import Commit
+from coord._core import clock
+from coord.errors import CoordError
+from coord.ops import Put, Txn
+
+
+@pytest.fixture
+def unreachable_client() -> Iterator[coord.Client]:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))  # it does not listen, so connections are refused
+        with coord.connect(f"http://127.0.0.1:{unused.getsockname()[1]}") as client:
+            yield client
+
+
+@pytest.mark.parametrize("silent", [True, False])
+def test_only_an_ordinary_write_of_the_keeper_begins_an_outage(
+    unreachable_client: coord.Client, silent: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    deadline = clock.now() + 5
+    request = Commit(lambda *_: None, clock.now(), deadline, Txn(then=(Put(b"key", b"value"),)), silent=silent)
+    call = unreachable_client._backend._keeper._call_for(request)
+
+    with pytest.raises(CoordError):
+        unreachable_client._connection.unary(call, deadline=deadline, once=True)
+
+    assert (unreachable_client._reset_detector.monitor.outage is None) is silent
+    assert not [record for record in caplog.records if record.levelno > logging.DEBUG]

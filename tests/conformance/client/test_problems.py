@@ -1,0 +1,252 @@
+"""`doctor` names what hangs or fails in running processes. The simulator tests the timing of these reports."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import pytest
+
+import coord
+import coord.aio
+from coord.types import Finding
+from tests.support.problems import problem, store_process
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, until
+
+THIS_PROCESS = f"{socket.gethostname()} (pid {os.getpid()})"
+
+
+@pytest.fixture(autouse=True)
+def _without_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord._backend.problem_publisher.PACE_SECONDS", 0.02)
+    monkeypatch.setattr("coord.recipes._base.problems.LONG_SECONDS", 0)
+    monkeypatch.setattr("coord.recipes.config.callback_report.LONG_SECONDS", 0)
+    monkeypatch.setattr("coord.recipes.election.leader_only.FIRST_RESTART_SECONDS", 0.01)
+
+
+@pytest.fixture
+async def aio_client(server: ServerProcess, prefix: bytes) -> AsyncIterator[coord.aio.Client]:
+    """An asyncio client that has a lease."""
+    async with coord.aio.connect(server.endpoint, namespace=prefix, timeout=PATIENCE) as client, client.lock("lease"):
+        yield client
+
+
+def fail(*_: object) -> NoReturn:
+    raise ConnectionRefusedError("password=hunter2")
+
+
+def findings_of(client: coord.Client, check: str = "process") -> list[Finding]:
+    return [finding for finding in client.doctor(hashes=False, timeout=PATIENCE) if finding.check == check]
+
+
+def wait_for_findings(operator: coord.Client, reporter: coord.Client | coord.aio.Client, *expected: str) -> None:
+    """Wait until `doctor` lists exactly these problems, each reported by this process."""
+    suffix = f"; reported by 1 process: {THIS_PROCESS}"
+    lines: set[str] = set()
+
+    def are_listed() -> bool:
+        reporter._backend.keeper.check_keys()  # wakes the keeper, which would otherwise sleep until its next renewal
+        lines.clear()
+        for finding in findings_of(operator):
+            lines.add(f"{finding.severity}: {finding.kind} {finding.name}: {finding.message.removesuffix(suffix)}")
+        return lines == set(expected)
+
+    with suppress(AssertionError):  # the comparison below shows the difference
+        until(are_listed, "the findings are listed")
+    assert lines == set(expected)
+
+
+def test_failures_are_named_by_their_type_until_their_objects_are_closed(
+    client: coord.Client, other: coord.Client
+) -> None:
+    queue = client.queue("mail")
+    for _ in range(5):
+        queue.put(b"job")
+    worker = queue.consume(fail).start()
+    leader = client.election("scheduler").leader_only(fail).start()
+
+    with (
+        client.config("/model/", on_change=fail),
+        client.config("/private/", on_change=fail, report=False),
+        client.register("orders", "127.0.0.1:1", check=fail, check_failures=1),
+        client.discover("billing") as view,
+    ):
+        other.put("/model/version", "2")
+        other.put("/private/version", "2")
+        with pytest.raises(coord.NoInstances):
+            view.pick()
+
+        wait_for_findings(
+            other,
+            client,
+            "warning: config /model/: the on_change callback keeps failing (ConnectionRefusedError)",
+            "warning: election scheduler: the leader's function keeps failing (ConnectionRefusedError)",
+            "info: queue mail: the handler keeps failing (ConnectionRefusedError)",
+            "info: service orders: the health check keeps failing (ConnectionRefusedError)",
+            "info: service billing: a caller has found no instance",
+        )
+        assert not [item for item in other.range("coord/processes/", prefix=True).items if b"hunter2" in item.value]
+
+    worker.stop()
+    leader.stop()
+    wait_for_findings(other, client)
+
+
+def test_a_service_that_recovers_is_no_longer_reported(client: coord.Client, other: coord.Client) -> None:
+    healthy = threading.Event()
+    registration = client.register("orders", "127.0.0.1:1", check=healthy.is_set, check_every=0.5, check_failures=1)
+
+    with registration, client.discover("orders") as view:
+        with pytest.raises(coord.NoInstances):
+            view.pick()
+        wait_for_findings(
+            other,
+            client,
+            "info: service orders: the health check keeps failing (CheckFailed)",
+            "info: service orders: a caller has found no instance",
+        )
+
+        healthy.set()
+        view.pick(timeout=PATIENCE)
+        wait_for_findings(other, client)
+
+
+def test_a_callback_that_hangs_is_reported_until_its_configuration_is_closed(
+    client: coord.Client, other: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coord._client.background.STOP_SECONDS", 0.1)
+    released = threading.Event()
+
+    try:
+        with client.config("/model/", on_change=lambda _: released.wait()):
+            other.put("/model/version", "2")
+            hanging = "info: config /model/: the on_change callback has been running for over 0 s"
+            wait_for_findings(other, client, hanging)
+
+        wait_for_findings(other, client)
+    finally:
+        released.set()
+
+
+async def test_long_waits_are_reported_until_they_end(aio_client: coord.aio.Client, other: coord.Client) -> None:
+    async def wait_forever() -> None:
+        await asyncio.Event().wait()
+
+    async with aio_client.discover("billing") as view:
+        waits: list[Any] = [
+            aio_client.barrier(b"start", 3).wait(),
+            aio_client.barrier(b"start", 3).wait(),
+            aio_client.double_barrier("stage", 2).enter(),
+            aio_client.latch("ready", 1).wait(),
+            aio_client.party("workers").wait(2),
+            aio_client.once("migrate").run(wait_forever),
+            aio_client.once("migrate").run(wait_forever),
+            view.pick(timeout=None),
+            aio_client.event("shutdown").wait(),  # normally endless, and therefore silent
+        ]
+        tasks = [asyncio.create_task(wait) for wait in waits]
+        try:
+            await asyncio.to_thread(
+                wait_for_findings,
+                other,
+                aio_client,
+                "info: barrier start: waiting over 0 s for all 3 parties",
+                "info: barrier stage: waiting over 0 s for all 2 parties to enter",
+                "info: latch ready: waiting over 0 s for the count to reach 0",
+                "info: party workers: waiting over 0 s for 2 members",
+                "info: once migrate: waiting over 0 s for the process that runs the job",
+                "info: service billing: waiting over 0 s for an instance",
+            )
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+        await asyncio.to_thread(wait_for_findings, other, aio_client)
+
+
+async def test_the_failures_of_a_client_are_warnings_while_it_lists_them(
+    aio_client: coord.aio.Client, other: coord.Client
+) -> None:
+    async def crash(_backend: object) -> None:
+        fail()
+
+    task = aio_client._background(crash, name="consume mail")
+    failed = "warning: task consume mail: this background task has failed (ConnectionRefusedError)"
+    await asyncio.to_thread(wait_for_findings, other, aio_client, failed)
+
+    await task.stop()
+    await asyncio.to_thread(wait_for_findings, other, aio_client)
+
+
+def test_equal_problems_are_merged_and_each_process_counts_once(client: coord.Client) -> None:
+    for pid in (1, 1, 2, 3, 4, 5, 6):
+        store_process(client, [problem("barrier", "start", "waiting")], host="gpu", pid=pid)
+
+    (finding,) = findings_of(client)
+
+    assert finding.processes == tuple(f"gpu (pid {pid})" for pid in range(1, 7))
+    assert finding.message.startswith("waiting; reported by 6 processes: gpu (pid 1), ")
+    assert finding.message.endswith("gpu (pid 5) and 1 more")
+
+
+def test_stored_problems_are_untrusted(client: coord.Client) -> None:
+    huge = "\ud800" + "x" * 1_000_000
+    for field in ("severity", "kind", "name", "message", "error"):
+        store_process(client, [problem("queue", field) | {field: huge}])
+    store_process(client, [problem("queue", "host")], host=huge)
+    store_process(client, [problem("queue", "severe", severity="error")])
+
+    for wrong_shape in (None, 5, "text", {"a": 1}, [None], [{}], [problem("queue", "mail") | {"name": ["list"]}]):
+        store_process(client, wrong_shape)
+    client.put(
+        "coord/processes/1", json.dumps({"host": "copy", "pid": 1, "started": 1, "problems": [problem("a", "b")]})
+    )
+
+    findings = findings_of(client)
+
+    assert len(findings) == 7
+    assert {finding.severity for finding in findings} == {"info"}
+    for finding in findings:
+        assert len((finding.kind + finding.name + finding.message).encode()) < 500
+
+
+def test_at_most_100_problems_are_listed_with_warnings_first(client: coord.Client) -> None:
+    for pid in range(6):  # only the first 20 problems of each count
+        store_process(client, [problem("latch", f"{pid}-{number}") for number in range(50)], pid=pid)
+    store_process(client, [problem("task", "last by name", severity="warning")])
+
+    findings = findings_of(client)
+
+    assert len(findings) == 101
+    assert findings[0].name == "last by name"
+    assert findings[-1].message == "problems that processes report: 21 more are not listed"
+
+
+def test_only_a_long_wait_for_a_lock_is_reported_with_its_holder(client: coord.Client) -> None:
+    def contend(name: str, host: str, since: float, **fields: object) -> None:
+        lease = client.lease.grant(120).id
+        owner = {"host": host, "pid": 1, "task": "main", "client": host, "since": since, **fields}
+        client.put(f"{name}/{lease:x}-1", json.dumps(owner), lease=lease)
+
+    now = time.time()
+    waiting_since = {"long": now - 600, "short": now + 600, "unknown": 0.0, "invalid": float("-inf")}
+    for name, since in waiting_since.items():
+        contend(name, "holder", now - 900)
+        contend(name, "waiter", since)
+    contend("election", "leader", now - 900, candidate=True)
+    contend("election", "standby", now - 900, candidate=True)
+
+    (finding,) = findings_of(client, "waiting")
+
+    assert finding.severity == "info"
+    assert finding.name == "long"
+    assert finding.message.startswith("held by main on holder (pid 1); 1 waiting, for up to 1")
