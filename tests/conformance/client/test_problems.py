@@ -205,11 +205,13 @@ def test_stored_problems_are_untrusted(client: coord.Client) -> None:
     store_process(client, [problem("queue", "host")], host=huge)
     store_process(client, [problem("queue", "severe", severity="error")])
 
-    for wrong_shape in (None, 5, "text", {"a": 1}, [None], [{}], [problem("queue", "mail") | {"name": ["list"]}]):
+    wrong_shapes: list[Any] = [None, 5, "text", {"a": 1}, [None], [{}], [{**problem("queue", "mail"), "name": [1]}]]
+    for wrong_shape in wrong_shapes:
         store_process(client, wrong_shape)
-    client.put(
-        "coord/processes/1", json.dumps({"host": "copy", "pid": 1, "started": 1, "problems": [problem("a", "b")]})
-    )
+
+    # A copy of a process key, which has no lease and would never end.
+    copy = {"host": "copy", "pid": 1, "started": 1, "problems": [problem("queue", "copy")]}
+    client.put("coord/processes/1", json.dumps(copy))
 
     findings = findings_of(client)
 
