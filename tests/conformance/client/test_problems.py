@@ -11,11 +11,13 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, NoReturn
+from unittest import mock
 
 import pytest
 
 import coord
 import coord.aio
+from coord.recipes._base.problems import long_wait
 from coord.types import Finding
 from tests.support.problems import problem, store_process
 from tests.support.servers import ServerProcess
@@ -252,3 +254,21 @@ def test_only_a_long_wait_for_a_lock_is_reported_with_its_holder(client: coord.C
     assert finding.severity == "info"
     assert finding.name == "long"
     assert finding.message.startswith("held by main on holder (pid 1); 1 waiting, for up to 1")
+
+
+async def test_a_wait_for_an_instance_is_not_restarted_by_changes_of_the_service(
+    aio_client: coord.aio.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Instances with the weight 0 come and go. Each wakes `pick()`, which must keep counting from its first miss."""
+    spy = mock.Mock(wraps=long_wait)
+    monkeypatch.setattr("coord.recipes.registry.discover.long_wait", spy)
+
+    async with aio_client.discover("orders") as view:
+        picking = asyncio.create_task(view.pick(timeout=PATIENCE))
+        for _ in range(3):
+            async with aio_client.register("orders", "127.0.0.1:1", weight=0):
+                pass
+        async with aio_client.register("orders", "127.0.0.1:2"):
+            await picking
+
+    assert spy.call_count == 1
