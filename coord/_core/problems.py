@@ -48,8 +48,8 @@ class Problem(NamedTuple):
 
 
 def warnings_first(problems: Iterable[Problem]) -> list[Problem]:
-    """Sort problems by their severity, and then by their other fields."""
-    return sorted(problems, key=lambda problem: (problem.severity != "warning", problem))
+    """Sort problems by their severity. Errors precede waits, so that many waits cannot displace them from a list."""
+    return sorted(problems, key=lambda problem: (problem.severity != "warning", not problem.error, problem))
 
 
 def with_problems(process_key: Put, problems: Sequence[Problem]) -> Put:

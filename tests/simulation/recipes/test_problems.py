@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import ExitStack
 from itertools import pairwise
 from typing import Any
 
@@ -145,6 +146,22 @@ def test_writes_are_bounded_by_time_and_size() -> None:
     waits[-1].close()
     process.wait(10)
     assert len(process.writes) == writes
+
+
+def test_many_waits_do_not_displace_a_failure() -> None:
+    process = Process()
+    process.session()
+    failure = Problem("info", "service", "orders", "the health check keeps failing", error="OSError")
+    report = new_report(process.backend)
+    report.set(failure)
+
+    with ExitStack() as waits:
+        for number in range(30):
+            waits.enter_context(long_wait(process.backend, "latch", str(number), "the count"))
+        process.wait(30)
+
+        assert len(process.stored()) == 20
+        assert failure in process.stored()
 
 
 def test_the_list_stays_in_its_key_until_the_lease_ends() -> None:
