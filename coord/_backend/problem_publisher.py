@@ -19,17 +19,17 @@ from typing import Final, NamedTuple
 from coord._backend.renewal import Phase, Session
 from coord._backend.requests import Commit, Request
 from coord._core.durations import CALL_SECONDS
-from coord._core.model import BackgroundFailure
+from coord._core.model import BackgroundFailure, TxnResult
 from coord._core.problems import PROBLEMS_MAX, Problem, warnings_first, with_problems
 from coord._core.weak import live_keys
 from coord.errors import CoordError, LeaseNotFound, RequestRefused
-from coord.ops import Txn
+from coord.ops import Txn, exists
 
 PACE_SECONDS: Final = 4.0
 """The least time between two writes. It is shorter than the time between two renewals of the default lease."""
 
 RETRY_SECONDS: Final = 60.0
-"""The time between a failed write and the next. By then, a late copy of the first can no longer overwrite it."""
+"""The time between a failed write and the next. A copy of the first that is delayed for longer would overwrite it."""
 
 
 class _Period(NamedTuple):
@@ -113,7 +113,8 @@ class ProblemPublisher:
         if problems == self._stored:
             return
 
-        txn = Txn(then=(with_problems(session.process_key, problems),))
+        put = with_problems(session.process_key, problems)
+        txn = Txn(compares=(exists(put.key),), then=(put,))
         done = partial(self._write_done, session, problems)
         requests.append(Commit(done, now, now + CALL_SECONDS, txn, silent=True))
         self._next_check = math.inf  # one write at a time, so that they cannot overtake each other
@@ -142,16 +143,16 @@ class ProblemPublisher:
         session: Session,
         problems: list[Problem],
         _request: Request,
-        _result: object,
+        result: object,
         error: CoordError | None,
         now: float,
     ) -> None:
         """Record the outcome of a write, and schedule the next check."""
-        if error is None:
+        if isinstance(result, TxnResult) and result.succeeded:
             self._stored = problems
             self._next_check = now + PACE_SECONDS
-        elif isinstance(error, LeaseNotFound):
-            # The key has ended with its lease, so another one gets the list. Only a renewal declares the lease lost.
+        elif error is None or isinstance(error, LeaseNotFound):
+            # The key is gone, so another one gets the list. Only a renewal declares its lease lost.
             session.process_key = None
             self._next_check = now + PACE_SECONDS
         else:

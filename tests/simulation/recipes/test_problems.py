@@ -17,6 +17,7 @@ from coord._core.model import LeaseState
 from coord._core.problems import Problem, parse_problems
 from coord._core.process_key import PROCESSES
 from coord.errors import PermissionDenied
+from coord.ops import Delete, Txn
 from coord.recipes._base.problems import long_wait, new_report
 from coord.recipes.config.callback_report import CallbackReport
 from coord.recipes.election.restart_report import RestartReport
@@ -195,6 +196,21 @@ def test_a_write_that_finds_its_lease_gone_is_retried_on_another_at_the_normal_p
     process.wait(10)
 
     assert process.stored() == [changed]
+
+
+def test_a_process_key_that_was_deleted_is_not_created_again() -> None:
+    process = Process()
+    session = process.session()
+    process.wait(1)
+    assert session.process_key is not None
+    process.run(process.backend.txn(Txn(then=(Delete(session.process_key.key),)), deadline=None))
+
+    report = new_report(process.backend)
+    report.set(PROBLEM)
+    process.wait(30)
+
+    assert not process.world.server.keys(b"")
+    assert session.state is LeaseState.HELD
 
 
 @pytest.mark.parametrize("applied", ["before the failure", "late"])
