@@ -17,7 +17,7 @@ from coord._core.problems import untrusted_text
 from coord._core.waiting import Mailbox
 from coord.cli import output
 from coord.cli.operations import show_findings
-from coord.errors import CoordError, PermissionDenied
+from coord.errors import CoordError, PermissionDenied, RequestError
 from coord.recipes.config.checks import describe_processes, unknown_fields
 from coord.recipes.config.reports import ConfigStatus, ProcessStatus, read_reports_by_key, read_schemas
 
@@ -44,6 +44,9 @@ def show_problems(config: coord.Config, timeout: Timeout) -> None:
     try:
         reporters = run_blocking(read_problems(config._retrier(timeout)))
     except PermissionDenied:
+        return
+    except RequestError as error:  # the table is complete, so the command has not failed
+        output.problem(f"coord config: could not read the problems that processes report: {error}")
         return
 
     stored_name = untrusted_text(config.prefix)

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 import coord
-from coord.errors import PermissionDenied
+from coord.errors import CallTimeout, PermissionDenied
 from tests.support.cli import run_cli
 from tests.support.problems import problem, store_process
 
@@ -54,3 +54,15 @@ def test_config_status_prints_only_the_table_for_a_user_who_may_not_read_process
     monkeypatch.setattr("coord.cli.config_status.read_problems", deny)
 
     assert cli("config", "status", "/app/") == (0, "PROCESS  REVISION  STATE  DETAIL\n", "")
+
+
+def test_config_status_succeeds_if_only_the_problems_cannot_be_read(cli, monkeypatch):
+    async def time_out(_retrier):
+        raise CallTimeout("timed out")
+
+    monkeypatch.setattr("coord.cli.config_status.read_problems", time_out)
+
+    status, _, errors = cli("config", "status", "/app/")
+
+    assert status == 0
+    assert "could not read the problems" in errors
