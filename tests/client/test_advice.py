@@ -31,14 +31,15 @@ def test_a_timeout_names_the_unreachable_server(create: Callable[[coord.Client],
 
 def test_a_broken_barrier_names_the_reset_that_every_party_may_call(coord_client: coord.Client) -> None:
     """The error advises `reset(error)`, and following that advice makes the barrier usable again."""
-    barrier = coord_client.barrier("start", 1)
+    barrier = coord_client.barrier("start", parties=1)
     barrier.abort()
 
     with pytest.raises(coord.BarrierBroken, match=f"earlier run.*{re.escape('reset(error)')}") as caught:
         barrier.wait()
     barrier.reset(caught.value)
 
-    assert barrier.wait() == 0
+    arrival_index = barrier.wait()
+    assert arrival_index == 0
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:8080", ":8080", "[::]:8080", "http://0.0.0.0:8080/api"])

@@ -1,7 +1,8 @@
 """Call descriptors: method, message, retry safety and error classification.
 
 A call is marked as a `write` if sending it twice could have a different effect than sending it once. The client does
-not retry such a call if it may have been applied. A call is `linearizable` if its response reflects all earlier writes.
+not retry such a call if it may have been applied. A call is `linearizable` if the revision in its response is certain
+to be current, which the client relies on to detect a restored cluster.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ WRITES = {
     "delete": calls.delete(ops.delete("k")),
     "txn": calls.txn(ops.Txn(then=(ops.put("k"),))),
     "nested txn": calls.txn(ops.Txn(then=(ops.Txn(otherwise=(ops.delete("k"),)),))),
-    "grant with id": calls.grant(10, 7),
+    "grant with id": calls.grant(ttl=10, lease=7),
 }
 
 REPEATABLE = {
     "fetch": calls.fetch(ops.get("k")),
     "reading txn": calls.txn(ops.Txn((ops.exists("k"),), (ops.get("k"),), (ops.get("l"),))),
-    "compact": calls.compact(5, physical=False),
-    "grant": calls.grant(10, 0),
-    "revoke": calls.revoke(7),
-    "keep alive": calls.keep_alive(7),
+    "compact": calls.compact(revision=5, physical=False),
+    "grant": calls.grant(ttl=10, lease=0),
+    "revoke": calls.revoke(lease=7),
+    "keep alive": calls.keep_alive(lease=7),
     "time to live": calls.time_to_live(7, keys=True),
     "leases": calls.leases(),
     "status": calls.status("a:1"),
@@ -83,7 +84,7 @@ def test_calls_that_may_be_repeated(call: calls.Call[Any]) -> None:
         (calls.txn(ops.Txn()), False),
         (calls.status("a:1"), False),
         (calls.members(linearizable=True), False),
-        (calls.keep_alive(1), False),
+        (calls.keep_alive(lease=1), False),
     ],
 )
 def test_which_calls_are_linearizable(call: calls.Call[Any], linearizable: bool) -> None:
@@ -92,7 +93,7 @@ def test_which_calls_are_linearizable(call: calls.Call[Any], linearizable: bool)
 
 def test_renewing_an_expired_lease_raises_lease_not_found() -> None:
     """etcd reports an expired lease with a TTL of 0 instead of an error. `read` turns a response into the result."""
-    call = calls.keep_alive(0x1F)
+    call = calls.keep_alive(lease=0x1F)
     assert call.read(call.method.response(ID=0x1F, TTL=5)).ttl == 5
     with pytest.raises(LeaseNotFound) as caught:
         call.read(call.method.response(ID=0x1F, TTL=0))
@@ -101,7 +102,8 @@ def test_renewing_an_expired_lease_raises_lease_not_found() -> None:
 
 
 @pytest.mark.parametrize(
-    ("call", "refusal"), [(calls.revoke(7), LeaseNotFound), (calls.compact(5, physical=False), Compacted)]
+    ("call", "refusal"),
+    [(calls.revoke(lease=7), LeaseNotFound), (calls.compact(revision=5, physical=False), Compacted)],
 )
 def test_some_refusals_prove_an_earlier_attempt(call: calls.Call[None], refusal: type[RequestRefused]) -> None:
     """A repeated revocation or compaction is refused if the first attempt succeeded.
@@ -132,11 +134,11 @@ def test_the_outcome_is_unknown_if_no_attempt_was_answered() -> None:
     Without any, or for a read, the error is unchanged.
     """
     with pytest.raises(OutcomeUnknown) as caught:
-        calls.revoke(7).raise_unless_done(CallTimeout("too late", unanswered=2, attempts=2))
+        calls.revoke(lease=7).raise_unless_done(CallTimeout("too late", unanswered=2, attempts=2))
     assert caught.value.facts["attempts"] == 2
 
     with pytest.raises(CallTimeout):
-        calls.revoke(7).raise_unless_done(CallTimeout("too late", unanswered=0))
+        calls.revoke(lease=7).raise_unless_done(CallTimeout("too late", unanswered=0))
 
     with pytest.raises(Unavailable):
         calls.fetch(ops.get("k")).raise_unless_done(Unavailable("gone", unanswered=1))
@@ -145,4 +147,4 @@ def test_the_outcome_is_unknown_if_no_attempt_was_answered() -> None:
 def test_wrong_arguments() -> None:
     for wrong in (0, -1):
         with pytest.raises(UsageError):
-            calls.compact(wrong, physical=False)
+            calls.compact(revision=wrong, physical=False)

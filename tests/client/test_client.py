@@ -1,14 +1,14 @@
 """Client arguments.
 
-`connection_settings(url, user, password, tls)` validates and combines a client's arguments. `Endpoint(address, True)`
-uses TLS. A client connects only on its first call, so the addresses need not exist.
+`connection_settings(url, user, password, tls)` validates and combines a client's arguments. A client connects only on
+its first call, so the addresses need not exist.
 """
 
 from __future__ import annotations
 
 import copy
 import pickle
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -23,74 +23,86 @@ from coord.errors import Unavailable, UsageError
 
 
 def test_endpoints_in_every_form() -> None:
-    expected = (Endpoint("a:1"), Endpoint("b:2", True), Endpoint("c:3"))
-    assert connection_settings("http://a:1,https://b:2,http://c:3", None, None, None).endpoints == expected
-    assert connection_settings(["a:1", "https://b:2", "c:3", "a:1"], None, None, None).endpoints == expected
+    expected = (Endpoint("a:1"), Endpoint("b:2", secure=True), Endpoint("c:3"))
+    assert (
+        connection_settings("http://a:1,https://b:2,http://c:3", user=None, password=None, tls=None).endpoints
+        == expected
+    )
+    assert (
+        connection_settings(["a:1", "https://b:2", "c:3", "a:1"], user=None, password=None, tls=None).endpoints
+        == expected
+    )
 
 
 def test_arguments_win_over_the_url() -> None:
     url = "http://me:pw@a:1"
-    assert connection_settings(url, None, None, None).user == "me"
-    assert connection_settings(url, None, None, None).password == "pw"
-    assert connection_settings(url, "you", "x", None).user == "you"
-    assert connection_settings(url, "you", "x", None).password == "x"
-    assert connection_settings("http://me@a:1", None, "x", None).password == "x"
+    assert connection_settings(url, user=None, password=None, tls=None).user == "me"
+    assert connection_settings(url, user=None, password=None, tls=None).password == "pw"
+    assert connection_settings(url, user="you", password="x", tls=None).user == "you"
+    assert connection_settings(url, user="you", password="x", tls=None).password == "x"
+    assert connection_settings("http://me@a:1", user=None, password="x", tls=None).password == "x"
+
+
+class Credentials(NamedTuple):
+    secure: bool
+    user: str | None = None
+    password: object = None
+    tls: Tls | None = None
 
 
 def test_the_variables_for_credentials_go_with_endpoints_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Credentials from the environment are used only if the endpoints come from there too, never for a URL given in
-    code.
-    """
+    """Credentials from the environment are used only if the endpoints come from there too, not from the code."""
 
-    def settings(*url: str, **arguments: Any) -> tuple[Any, ...]:
-        """Return whether a new client uses TLS, and its user, password and TLS settings."""
+    def settings(*url: str, **arguments: Any) -> Credentials:
+        """Return what a new client with these arguments would use."""
         with Client(*url, **arguments) as client:
             found = client._core.settings
-        return found.endpoints[0].secure, found.user, found.password, found.tls
+        return Credentials(found.endpoints[0].secure, found.user, found.password, found.tls)
 
     monkeypatch.delenv("COORD_ENDPOINTS", raising=False)
     for name, value in {"ENDPOINTS": "a:1", "USER": "me:p:w", "INSECURE_SKIP_TLS_VERIFY": "true"}.items():
         monkeypatch.setenv(f"ETCDCTL_{name}", value)
-    assert settings() == (True, "me", "p:w", Tls(insecure_skip_verify=True))
-    assert settings(user="you", password="x")[1:3] == ("you", "x")
-    assert settings("b:1") == (False, None, None, None)
-
-    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://a:1")
+    assert settings() == Credentials(secure=True, user="me", password="p:w", tls=Tls(insecure_skip_verify=True))
+    explicit = settings(user="you", password="x")
+    assert explicit.user == "you"
+    assert explicit.password == "x"
+    assert settings("b:1") == Credentials(secure=False)
 
     # With a separate password, the user's name is not split at its colon. That password is not used for another user.
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://a:1")
     monkeypatch.setenv("ETCDCTL_PASSWORD", "other")
-    assert settings() == settings(user="me:p:w") == (False, "me:p:w", "other", None)
-    assert settings(user="you")[2] is None
+    assert settings() == settings(user="me:p:w") == Credentials(secure=False, user="me:p:w", password="other")
+    assert settings(user="you").password is None
 
     # etcdctl's credentials are not sent to coord's endpoints.
     monkeypatch.setenv("COORD_ENDPOINTS", "b:1")
-    assert settings() == (False, None, None, None)
+    assert settings() == Credentials(secure=False)
 
     monkeypatch.delenv("COORD_ENDPOINTS")
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "a:1")
     monkeypatch.setenv("COORD_CACERT", "ca.crt")  # one of coord's variables turns off all of etcdctl's
-    assert settings() == (True, None, None, Tls("ca.crt"))
+    assert settings() == Credentials(secure=True, tls=Tls("ca.crt"))
 
     for name, value in {"USER": "you", "PASSWORD": "x", "CERT": "c", "KEY": "k"}.items():
         monkeypatch.setenv(f"COORD_{name}", value)
-    assert settings() == (True, "you", "x", Tls("ca.crt", "c", "k"))
-    assert settings("a:1") == (False, None, None, None)
+    assert settings() == Credentials(secure=True, user="you", password="x", tls=Tls("ca.crt", "c", "k"))
+    assert settings("a:1") == Credentials(secure=False)
 
     coord.configure("b:1")
-    assert settings() == (False, None, None, None), "a child process would send the password to another cluster"
+    assert settings() == Credentials(secure=False), "a child process would send the password to another cluster"
 
 
 @pytest.mark.parametrize("endpoints", ["", [], "ftp://a"])
 def test_no_endpoints(endpoints: Any) -> None:
     with pytest.raises(UsageError):
-        connection_settings(endpoints, None, None, None)
+        connection_settings(endpoints, user=None, password=None, tls=None)
 
 
 def test_invalid_arguments_are_refused() -> None:
     with pytest.raises(UsageError, match="https"):
-        connection_settings("http://a", None, None, Tls())
+        connection_settings("http://a", user=None, password=None, tls=Tls())
     with pytest.raises(UsageError, match="user"):
-        connection_settings("http://a", None, "x", None)
+        connection_settings("http://a", user=None, password="x", tls=None)
 
     wrong: dict[str, Any]
     for wrong in ({"user": 5}, {"user": "me", "password": b"x"}, {"tls": {"ca": "x"}}, {"tls": True}):
@@ -104,7 +116,7 @@ def test_invalid_arguments_are_refused() -> None:
 
 
 def test_no_secret_in_repr() -> None:
-    assert "secret" not in repr(connection_settings("a", "me", "secret", None))
+    assert "secret" not in repr(connection_settings("a", user="me", password="secret", tls=None))
     assert "BEGIN" not in repr(Tls(ca=b"-----BEGIN"))
 
 
@@ -131,7 +143,9 @@ def test_a_client_cannot_be_pickled_or_copied() -> None:
 
 def test_an_endpoint_by_name() -> None:
     with Client("https://a:1,b:2") as client:
-        assert client._caller.endpoint("a:1") == Endpoint("a:1", True), "a configured endpoint keeps its TLS setting"
+        assert client._caller.endpoint("a:1") == Endpoint("a:1", secure=True), (
+            "a configured endpoint keeps its TLS setting"
+        )
         assert client._caller.endpoint("http://new:5") == Endpoint("new:5")
         assert client._caller.endpoint(None) in client._core.endpoints.all
 

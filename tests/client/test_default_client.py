@@ -66,9 +66,7 @@ async def stored(key: str) -> str | None:
 
 
 def test_configure_is_for_threads_and_event_loops() -> None:
-    """One `configure` gives the blocking client and the clients of two successive loops the same server
-    and namespace.
-    """
+    """One `configure` gives the blocking client and those of two successive loops the same server and namespace."""
     coord.configure("memory://", namespace="shop/")
     coord.configure("memory://", namespace="shop/")  # as in a module that is loaded twice
 
@@ -156,6 +154,8 @@ def test_a_recipe_keeps_the_client_that_was_the_default_when_it_was_made() -> No
 
         with coord.use_as_default(second):
             visits.add()
+
+        # This is the second increment on the first server, so the one above went there too.
         assert first.counter("visits").add() == 2
 
     with pytest.raises(ClosedError):

@@ -58,29 +58,34 @@ def simulate_response(core: Core, cluster: int, pinned: Endpoint | None) -> None
 def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     """Regression: a health check with a wrong address caused the client to lose all its locks."""
     core = Core(Settings((ENDPOINT,)), None)
-    simulate_response(core, 1, None)
+    simulate_response(core, cluster=1, pinned=None)
 
     # b:1 is not one of the client's endpoints, so it may well belong to another cluster.
-    simulate_response(core, 2, Endpoint("b:1"))
-    simulate_response(core, 1, ENDPOINT)
-    assert core.reset_detector.mark[0] == 0  # the number of resets
+    simulate_response(core, cluster=2, pinned=Endpoint("b:1"))
+    simulate_response(core, cluster=1, pinned=ENDPOINT)
+
+    resets, _revision, _term = core.reset_detector.mark
+    assert resets == 0
 
 
 def test_the_status_of_another_cluster_at_a_configured_endpoint_is_a_reset() -> None:
     core = Core(Settings((ENDPOINT,)), None)
-    simulate_response(core, 1, None)
+    simulate_response(core, cluster=1, pinned=None)
     with pytest.raises(ClusterReset, match="another cluster"):
-        simulate_response(core, 2, ENDPOINT)
+        simulate_response(core, cluster=2, pinned=ENDPOINT)
 
 
 def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> None:
-    """The very first response is from cluster 2, at an address that is not configured. It must not become the expected
-    cluster, or the first response of the client's own cluster 1 would be a reset.
+    """The very first response is from cluster 2, at an address that is not configured.
+
+    It must not become the expected cluster, or the first response of the client's own cluster 1 would be a reset.
     """
     core = Core(Settings((ENDPOINT,)), None)
-    simulate_response(core, 2, Endpoint("b:1"))
-    simulate_response(core, 1, None)
-    assert core.reset_detector.mark[0] == 0  # the number of resets
+    simulate_response(core, cluster=2, pinned=Endpoint("b:1"))
+    simulate_response(core, cluster=1, pinned=None)
+
+    resets, _revision, _term = core.reset_detector.mark
+    assert resets == 0
 
 
 # --- what is logged during an outage
@@ -123,23 +128,23 @@ def outage(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) ->
 
 def test_an_outage_is_logged_once_and_its_end_once(outage: OutageLog) -> None:
     """Regression: a lock without a timeout waited forever and logged nothing."""
-    outage.fail_for(3)
+    outage.fail_for(seconds=3)
     assert not outage.messages, "an outage as short as a restart must not be logged"
 
-    outage.fail_for(60)
+    outage.fail_for(seconds=60)
     assert outage.messages == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
 
     outage.clock.advance(3600)  # no calls during this time
-    outage.fail_for(60)
+    outage.fail_for(seconds=60)
     assert len(outage.messages) == 1, "it is the same outage"
 
     for _ in range(2):
-        simulate_response(outage.core, 1, None)
+        simulate_response(outage.core, cluster=1, pinned=None)
 
     # The outage has lasted 3 + 60 + 3600 + 60 seconds.
     assert outage.messages[1:] == ["a:1, b:1 is responding again after 3723 s"]
 
-    outage.fail_for(60)
+    outage.fail_for(seconds=60)
     assert len(outage.messages) == 3, "the next one is logged again"
 
     outage.core.heard()  # a watch response
@@ -167,9 +172,9 @@ def test_rare_calls_that_all_fail_are_an_outage(outage: OutageLog) -> None:
 def test_a_member_that_is_unreachable_is_not_an_outage(outage: OutageLog) -> None:
     """Calls keep failing, but never for 3 s without a response. Then only calls pinned to one member fail."""
     for _ in range(10):
-        outage.fail_for(2)
-        simulate_response(outage.core, 1, None)
-        outage.fail_for(2)
+        outage.fail_for(seconds=2)
+        simulate_response(outage.core, cluster=1, pinned=None)
+        outage.fail_for(seconds=2)
         outage.fail(status=statuses.COMPACTED)  # a rejection counts as a response
 
     for _ in range(10):

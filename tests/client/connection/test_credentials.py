@@ -26,43 +26,43 @@ def jwt(**claims: object) -> str:
 def test_a_simple_token_does_not_expire_while_it_is_used() -> None:
     """The token is used 19 times, each a second before the idle limit, and is then left idle for the whole limit."""
     login = Login("me", "x")
-    login.accepted("abc.1", 0.0, 1000.0)
+    login.accepted("abc.1", now=0.0, wall=1000.0)
     for number in range(1, 20):
-        assert not login.needed(number * (TOKEN_IDLE_LIMIT - 1))
-    assert login.needed(19 * (TOKEN_IDLE_LIMIT - 1) + TOKEN_IDLE_LIMIT)
+        assert not login.needed(now=number * (TOKEN_IDLE_LIMIT - 1))
+    assert login.needed(now=19 * (TOKEN_IDLE_LIMIT - 1) + TOKEN_IDLE_LIMIT)
 
 
 def test_jwt_is_renewed_before_it_ends_however_much_it_is_used() -> None:
     login = Login("me", "x")
-    login.accepted(jwt(exp=1300, username="me"), 0.0, 1000.0)
+    login.accepted(jwt(exp=1300, username="me"), now=0.0, wall=1000.0)
 
     # The token was issued at 1000 by the wall clock, so it lasts for 300 s.
-    assert not login.needed(200.0)
+    assert not login.needed(now=200.0)
 
     # It is replaced when a tenth of that is left, at 270 s.
-    assert not login.needed(269.0)
-    assert login.needed(271.0)
+    assert not login.needed(now=269.0)
+    assert login.needed(now=271.0)
 
 
 def test_a_token_of_a_server_whose_clock_is_behind_is_used() -> None:
     """Its tokens appear to expire immediately; fetching a new one for each call would loop forever."""
     login = Login("me", "x")
-    login.accepted(jwt(exp=900), 0.0, 1000.0)
-    assert not login.needed(1.0)
+    login.accepted(jwt(exp=900), now=0.0, wall=1000.0)
+    assert not login.needed(now=1.0)
 
 
 def test_refusal_drops_the_token_that_was_used_and_no_newer_one() -> None:
     """A call with the old token is refused after another call has logged in. `generation` identifies the token."""
     login = Login("me", "x")
-    login.accepted("old.1", 0.0, 0.0)
+    login.accepted("old.1", now=0.0, wall=0.0)
     used = login.generation
-    login.accepted("new.2", 1.0, 0.0)
+    login.accepted("new.2", now=1.0, wall=0.0)
 
     login.refused(used)
-    assert not login.needed(1.0)
+    assert not login.needed(now=1.0)
 
     login.refused(login.generation)
-    assert login.needed(1.0)
+    assert login.needed(now=1.0)
 
 
 def test_a_password_that_changes(tmp_path: Path) -> None:
@@ -82,12 +82,13 @@ def test_a_password_that_changes(tmp_path: Path) -> None:
     with pytest.raises(AuthenticationFailed, match="cannot read the password"):
         login.read_passwords()
 
+    # A password can also come from a function.
     assert Login("me", lambda: "made").read_passwords() == ["made"]
 
 
 def test_no_secret_in_repr() -> None:
     login = Login("me", "secret")
-    login.accepted("token.1", 0.0, 0.0)
+    login.accepted("token.1", now=0.0, wall=0.0)
     assert "secret" not in repr(login)
     assert "token.1" not in repr(login)
 

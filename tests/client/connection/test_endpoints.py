@@ -1,6 +1,6 @@
 """Endpoint selection.
 
-`Endpoints` chooses among A, B and C unless others are given. The numbers passed to it are the current time, in seconds.
+`Endpoints` chooses among A, B and C unless others are given. Times are in seconds.
 It keeps its `current` endpoint until that fails, so the tests clear `current` to force a new choice.
 
 A failed endpoint "rests": it is not chosen during a backoff. That starts at REST_FIRST (0.5 s) and doubles up to
@@ -27,9 +27,9 @@ def test_first_choice_is_random_and_stays() -> None:
     firsts: Counter[object] = Counter()
     for seed in range(60):
         endpoints = create_endpoints(seed=seed)
-        first = endpoints.choose(0.0)
+        first = endpoints.choose(now=0.0)
         firsts[first] += 1
-        assert {endpoints.choose(float(now)) for now in range(50)} == {first}
+        assert {endpoints.choose(now=float(now)) for now in range(50)} == {first}
         assert endpoints.current == first
 
     assert set(firsts) == {A, B, C}
@@ -40,25 +40,26 @@ def test_first_choice_is_random_and_stays() -> None:
 
 def test_a_failed_endpoint_is_avoided_during_its_backoff() -> None:
     endpoints = create_endpoints()
-    first = endpoints.choose(0.0)
+    first = endpoints.choose(now=0.0)
 
-    endpoints.failed(first, 0.0)
+    endpoints.failed(first, now=0.0)
     assert endpoints.current is None
 
+    # Choose again and again, just before the shortest possible backoff ends.
     others = set()
     for _ in range(30):
-        others.add(endpoints.choose(REST_FIRST / 2 - 0.01))
+        others.add(endpoints.choose(now=REST_FIRST / 2 - 0.01))
         endpoints.current = None
     assert others == {A, B, C} - {first}
 
 
 def test_a_failed_endpoint_is_chosen_again_after_its_backoff() -> None:
     endpoints = create_endpoints(A, B)
-    endpoints.failed(A, 0.0)
+    endpoints.failed(A, now=0.0)
 
     seen = set()
     for _ in range(30):
-        seen.add(endpoints.choose(REST_FIRST))
+        seen.add(endpoints.choose(now=REST_FIRST))
         endpoints.current = None
     assert seen == {A, B}
 
@@ -68,7 +69,7 @@ def test_the_backoff_doubles_up_to_a_limit_and_a_success_resets_it() -> None:
     now = 0.0
     rests = []
     for _ in range(12):
-        endpoints.failed(A, now)
+        endpoints.failed(A, now=now)
         rest = endpoints._rests[A].until - now
         rests.append(rest)
         now = endpoints._rests[A].until
@@ -78,7 +79,7 @@ def test_the_backoff_doubles_up_to_a_limit_and_a_success_resets_it() -> None:
         assert longest / 2 <= rest <= longest
 
     endpoints.worked(A)
-    endpoints.failed(A, now)
+    endpoints.failed(A, now=now)
     assert endpoints._rests[A].until - now <= REST_FIRST
 
 
@@ -90,36 +91,36 @@ def test_after_a_long_outage_only_a_silent_one_rests_for_more_than_a_second() ->
     endpoints = create_endpoints()
     for now in range(60):
         for endpoint in (A, B, C):
-            endpoints.failed(endpoint, now)
-    endpoints.silent(C, 59)
-    endpoints.failed(C, 59)
+            endpoints.failed(endpoint, now=now)
+    endpoints.silent(C, now=59)
+    endpoints.failed(C, now=59)
     endpoints.worked(A)
 
-    # A call pauses for up to a second between its attempts, so it reaches B within two.
-    assert endpoints.others(A, 60, avoid={C})
-    assert not endpoints.others(A, 63, avoid={B})
+    # B has rested long enough one second later, but C has not even after four.
+    assert endpoints.others(A, now=60, avoid={C})
+    assert not endpoints.others(A, now=63, avoid={B})
 
 
 def test_the_only_other_member_is_tried_every_half_second() -> None:
     """A call waits for the silent A, and asks four times per second for a `candidate` to replace it."""
     endpoints = create_endpoints(A, B)
     times = [step / 4 for step in range(8)]
-    assert [now for now in times if endpoints.candidate(now, {A})] == [0, 0.5, 1, 1.5]
+    assert [now for now in times if endpoints.candidate(now=now, avoid={A})] == [0, 0.5, 1, 1.5]
 
 
 def test_many_calls_that_fail_together_are_one_failure() -> None:
     """Twenty calls fail at the same instant, as when a connection breaks. The backoff stays that of a first failure."""
     endpoints = create_endpoints(A, B)
     for _ in range(20):
-        endpoints.failed(A, 0.0)
+        endpoints.failed(A, now=0.0)
     assert endpoints._rests[A].until <= REST_FIRST
 
 
 def test_a_single_endpoint_is_never_shut_out() -> None:
     endpoints = create_endpoints(A)
     for now in range(20):
-        endpoints.failed(A, float(now))
-        assert endpoints.choose(float(now)) == A
+        endpoints.failed(A, now=float(now))
+        assert endpoints.choose(now=float(now)) == A
 
 
 def test_if_all_have_failed_the_earliest_backoff_is_chosen() -> None:
@@ -129,32 +130,32 @@ def test_if_all_have_failed_the_earliest_backoff_is_chosen() -> None:
     """
     endpoints = create_endpoints(A, B)
     for _ in range(5):
-        endpoints.failed(A, endpoints._rests[A].until)
-    endpoints.failed(B, 0.0)
-    assert endpoints.choose(0.0) == B
+        endpoints.failed(A, now=endpoints._rests[A].until)
+    endpoints.failed(B, now=0.0)
+    assert endpoints.choose(now=0.0) == B
 
 
 def test_avoided_ones_come_last() -> None:
     endpoints = create_endpoints()
-    first = endpoints.choose(0.0)
-    second = endpoints.choose(0.0, {first})
+    first = endpoints.choose(now=0.0)
+    second = endpoints.choose(now=0.0, avoid={first})
     assert second != first
-    third = endpoints.choose(0.0, {first, second})
+    third = endpoints.choose(now=0.0, avoid={first, second})
     assert {first, second, third} == {A, B, C}
-    assert endpoints.choose(0.0, {A, B, C}) in {A, B, C}
+    assert endpoints.choose(now=0.0, avoid={A, B, C}) in {A, B, C}
 
 
 def test_a_resting_one_is_better_than_an_avoided_one() -> None:
     endpoints = create_endpoints(A, B)
-    endpoints.failed(B, 0.0)
-    assert endpoints.choose(0.0, {A}) == B
+    endpoints.failed(B, now=0.0)
+    assert endpoints.choose(now=0.0, avoid={A}) == B
 
 
 def test_others_tells_whether_another_endpoint_is_available() -> None:
     endpoints = create_endpoints(A, B)
-    assert endpoints.others(A, 0.0)
-    assert not endpoints.others(A, 0.0, {B})
+    assert endpoints.others(A, now=0.0)
+    assert not endpoints.others(A, now=0.0, avoid={B})
 
-    endpoints.failed(B, 0.0)
-    assert not endpoints.others(A, 0.0)
-    assert endpoints.others(A, REST_FIRST)
+    endpoints.failed(B, now=0.0)
+    assert not endpoints.others(A, now=0.0)
+    assert endpoints.others(A, now=REST_FIRST)

@@ -30,7 +30,7 @@ from coord._wire.frames import frame
 from coord.errors import UsageError
 from tests.client.scripted_server import Connection, ScriptedServer
 from tests.support.authority import Authority
-from tests.support.waiting import in_thread
+from tests.support.waiting import PATIENCE, in_thread
 
 Send = Callable[[Endpoint, Tls | None, bytes], Any]
 PATH = "/service/Method"
@@ -39,7 +39,7 @@ PATH = "/service/Method"
 def in_a_thread(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
     pool = Pool(endpoint, ContextCache(tls))
     try:
-        return pool.call(PATH, message, now() + 20, ())
+        return pool.call(PATH, message, now() + PATIENCE, ())
     finally:
         pool.close()
 
@@ -48,7 +48,7 @@ def in_a_task(endpoint: Endpoint, tls: Tls | None, message: bytes) -> Any:
     async def main() -> Any:
         pool = AsyncPool(endpoint, ContextCache(tls))
         try:
-            return await pool.call(PATH, message, now() + 20, ())
+            return await pool.call(PATH, message, now() + PATIENCE, ())
         finally:
             pool.close()
 
@@ -133,9 +133,7 @@ def test_a_server_without_tls(ask: Send) -> None:
 
 
 def test_a_server_that_closes_the_connection_as_a_plain_etcd_does(ask: Send) -> None:
-    """An etcd without TLS hangs up on a TLS handshake. So may a server that wants a certificate, so the error names
-    both.
-    """
+    """An etcd without TLS hangs up on a handshake. So may a server that wants a certificate, so both are named."""
 
     def close_after_greeting() -> None:
         connection, _ = listener.accept()
@@ -178,7 +176,7 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
             with contextlib.suppress(ssl.SSLError):
                 tls.unwrap()
             client.sendall(outgoing.read() + b"and more")
-            test_ended.wait(20)
+            test_ended.wait(PATIENCE)
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*authority.issue("server"))
@@ -191,8 +189,9 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
         endpoint = Endpoint(f"127.0.0.1:{listener.getsockname()[1]}", secure=True)
         pool = Pool(endpoint, ContextCache(Tls(ca=authority.ca)))
         with contextlib.suppress(TransportError):
-            pool.connect(now() + 20)
+            pool.connect(now() + PATIENCE)
 
+        # Give the TLS shutdown time to arrive. Nothing has set the event, so this is a sleep.
         test_ended.wait(0.2)
         assert pool._take() is None, "the connection is not used again"
 
@@ -211,11 +210,11 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
     with serving(authority.issue("server")) as server:
         pool = Pool(server.endpoint, ContextCache(Tls(ca=ca)))
         with pytest.raises(TransportError, match="not trusted"):
-            pool.call(PATH, b"", now() + 20, ())
+            pool.call(PATH, b"", now() + PATIENCE, ())
 
         ca.write_bytes(authority.ca.read_bytes())
         os.utime(ca, ns=(1, 1))  # some file systems have coarse timestamps
-        assert pool.call(PATH, b"", now() + 20, ()) == b""
+        assert pool.call(PATH, b"", now() + PATIENCE, ()) == b""
         pool.close()
 
 

@@ -101,7 +101,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Member:
 @pytest.mark.parametrize(("writes", "kind"), [(True, "leader"), (False, "health")])
 def test_one_check_finds_a_silent_member_after_half_a_second(member: Member, writes: bool, kind: str) -> None:
     member.delay = math.inf
-    member.call(1.9, writes=writes)
+    member.call(seconds=1.9, writes=writes)
 
     assert member.searches[0] == 0.5
     assert member.sent == [(kind, 0.25)]
@@ -111,9 +111,9 @@ def test_one_check_finds_a_silent_member_after_half_a_second(member: Member, wri
 def test_a_check_without_a_response_counts_for_calls_of_the_other_kind(member: Member, writes: bool) -> None:
     """The first call leaves a check unanswered. The second one, of the other kind, searches without sending its own."""
     member.delay = math.inf
-    member.call(0.6, writes=writes, times_out=True)
+    member.call(seconds=0.6, writes=writes, times_out=True)
 
-    member.call(1, writes=not writes)
+    member.call(seconds=1, writes=not writes)
     assert not member.sent
     assert member.searches
 
@@ -121,23 +121,21 @@ def test_a_check_without_a_response_counts_for_calls_of_the_other_kind(member: M
 def test_a_check_without_a_response_is_not_taken_for_overload(member: Member) -> None:
     """Behind a load balancer, it may have gone to a paused leader, while the write waits on a follower."""
     member.delay = math.inf
-    member.call(2.6, writes=True)
+    member.call(seconds=2.6, writes=True)
     assert len(member.sent) == 3  # two for the address, and one for its own connection
 
 
 @pytest.mark.parametrize("writes", [True, False])
 def test_a_late_response_spares_the_member_most_checks_of_both_kinds(member: Member, writes: bool) -> None:
-    """The first check is answered late, so the member counts as overloaded. Later calls check it only after waiting 2
-    s.
-    """
+    """The first check is answered late, so the member counts as overloaded. Later calls wait 2 s before a check."""
     member.delay = 0.7
-    member.call(1.5, writes=True)
+    member.call(seconds=1.5, writes=True)
     assert member.sent == [("leader", 0.25)]
 
-    member.call(1.9, writes=writes)
+    member.call(seconds=1.9, writes=writes)
     assert not member.sent
 
-    member.call(3.5, writes=writes)
+    member.call(seconds=3.5, writes=writes)
     assert [waited for _, waited in member.sent] == [2.0]  # none for its own connection
     assert not member.searches
 
@@ -145,10 +143,10 @@ def test_a_late_response_spares_the_member_most_checks_of_both_kinds(member: Mem
 def test_an_overloaded_member_can_still_be_found_silent(member: Member) -> None:
     """The member responds late, and then not at all. The second call checks after 2 s, and searches 1 s after that."""
     member.delay = 0.7
-    member.call(1.5, writes=True)
+    member.call(seconds=1.5, writes=True)
 
     member.delay = math.inf
-    member.call(4, writes=True)
+    member.call(seconds=4, writes=True)
     assert 3 <= member.searches[0] < 3.5
 
 
@@ -158,9 +156,9 @@ def test_overload_is_forgotten_when_calls_are_no_longer_slow(member: Member) -> 
     After a second without slow calls, its silence is found within the usual 0.5 s again.
     """
     member.delay = 0.7
-    member.call(1.5, writes=True)
+    member.call(seconds=1.5, writes=True)
     member.now += 1
 
     member.delay = math.inf
-    member.call(0.6, writes=True)
+    member.call(seconds=0.6, writes=True)
     assert member.searches[0] == 0.5

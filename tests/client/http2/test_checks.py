@@ -57,7 +57,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Member:
 
 @pytest.mark.parametrize("calls", [1, 100])
 def test_intervals_grow_to_two_seconds_however_many_calls_wait(member: Member, calls: int) -> None:
-    sent = member.wait(30, calls=calls)
+    sent = member.wait(seconds=30, calls=calls)
     intervals = [later - earlier for earlier, later in itertools.pairwise(sent)]
 
     assert sent[:6] == [0.25, 0.5, 0.75, 1.0, 1.25, 1.5]  # an election of etcd usually ends within these
@@ -66,21 +66,19 @@ def test_intervals_grow_to_two_seconds_however_many_calls_wait(member: Member, c
 
 
 def test_intervals_start_over_only_when_calls_are_no_longer_slow(member: Member) -> None:
-    """Twelve slow calls in a row grow the interval to 2 s, so the next one, of 1 s, sends no check.
-
-    Then comes a break.
-    """
+    """Twelve slow calls in a row grow the interval to 2 s, so the next one, of 1 s, sends no check."""
     for _ in range(12):
-        member.wait(1)
-    assert member.wait(1) == []
+        member.wait(seconds=1)
+    assert member.wait(seconds=1) == []
 
+    # After a second without slow calls, the interval is 0.25 s again.
     member.now += 1
-    assert member.wait(0.5) == [0.25, 0.5]
+    assert member.wait(seconds=0.5) == [0.25, 0.5]
 
 
 def test_a_check_without_a_response_delays_the_next_by_two_seconds(member: Member) -> None:
     member.response = None
-    assert member.wait(5) == [0.25, 2.25, 4.25]
+    assert member.wait(seconds=5) == [0.25, 2.25, 4.25]
 
     # It is now second 5. The last check, sent at 4.25, has been unanswered for 0.75 s, and says nothing about a wait
     # that began after it.
@@ -95,10 +93,10 @@ def test_a_check_says_nothing_about_a_call_that_began_after_it(member: Member) -
     That counts for a call that began at 0, but not for one from 0.3.
     """
     member.response = None
-    member.wait(0.25)
+    member.wait(seconds=0.25)
     assert member.check.answer(since=0) is None
 
     member.requests[0.25].answer = NO_LEADER
-    member.wait(0.25)  # the next check must not hide the response from calls that have not seen it yet
+    member.wait(seconds=0.25)  # the next check must not hide the response from calls that have not seen it yet
     assert member.check.answer(since=0) == NO_LEADER
     assert member.check.answer(since=0.3) is None

@@ -24,6 +24,7 @@ from coord._client.http2.exchange import Exchange, TransportError
 from coord._client.http2.transport_threads import PooledConnection
 from coord._core.clock import now
 from coord._core.waiting import Mailbox
+from tests.support.waiting import PATIENCE
 
 Dial = Callable[[str], socket.socket]
 
@@ -31,7 +32,7 @@ Dial = Callable[[str], socket.socket]
 def resolve(address: Address) -> list[dialing.SocketAddress]:
     box = Mailbox()
     while (addresses := address.look(box)) is None:
-        assert box.wait(20)
+        assert box.wait(PATIENCE)
     return addresses
 
 
@@ -41,12 +42,12 @@ def reason(error: OSError) -> str:
 
 def in_a_thread(address: str) -> socket.socket:
     connection = PooledConnection(Exchange())
-    connection._dial(resolve(Address(address)), now() + 20)
+    connection._dial(resolve(Address(address)), now() + PATIENCE)
     return connection._socket.dup()  # the connection closes the original
 
 
 def in_a_task(address: str) -> socket.socket:
-    return asyncio.run(transport_asyncio._dial(resolve(Address(address)), now() + 20))
+    return asyncio.run(transport_asyncio._dial(resolve(Address(address)), now() + PATIENCE))
 
 
 @pytest.fixture(params=[in_a_thread, in_a_task])
@@ -76,7 +77,7 @@ class FakeResolver:
         host.encode("idna")  # like the real resolver
         self.lookups += 1
         if host == "slow.test":
-            self.release.wait(20)
+            self.release.wait(PATIENCE)
         if host not in self.found:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [
@@ -145,7 +146,7 @@ def test_a_slow_lookup_is_shared(names: FakeResolver, monkeypatch: pytest.Monkey
     box = Mailbox()
     assert address.look(box) is None
     names.release.set()
-    assert box.wait(20)
+    assert box.wait(PATIENCE)
     assert address.look(box) == [(socket.AF_INET, ("127.0.0.1", 1))]
     assert names.lookups == 1
 

@@ -38,6 +38,11 @@ def framed(message: bytes) -> bytes:
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
+def goaway(*, last_accepted: int) -> bytes:
+    """Return the frame by which a server announces that it accepts no stream with a higher ID."""
+    return frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(last_accepted, frames.NO_ERROR))
+
+
 class Server:
     """The client under test, and the library's server connection as its peer."""
 
@@ -112,9 +117,7 @@ def test_calls_one_after_the_other() -> None:
 
 @pytest.mark.parametrize("size", [1, 2, 7, 9, 20])
 def test_a_response_can_arrive_in_pieces_of_any_size(size: int) -> None:
-    """A PING and a padded response are cut into pieces of `size` bytes. The client reads both, and acknowledges the
-    PING.
-    """
+    """A PING and a padded response arrive in pieces of `size` bytes. Both are read, and the PING acknowledged."""
     server = Server()
     for answer in (b"", b"x" * 100):
         stream_id = server.send_request()
@@ -150,9 +153,7 @@ def test_a_long_request_is_sent_as_the_window_opens() -> None:
 
 
 def test_a_change_of_the_initial_window_applies_to_open_streams() -> None:
-    """The request is stuck at its stream's window. SETTINGS shrink that window and then widen it, which lets the rest
-    out.
-    """
+    """The request is stuck at its stream's window. SETTINGS shrink and then widen that, which lets the rest out."""
     server = Server()
     stream_id = server.send_request(b"x" * 100_000)
 
@@ -180,9 +181,7 @@ def test_a_refusal_before_the_end_of_a_long_request() -> None:
 
 
 def test_long_responses_do_not_use_up_the_connection_window(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client is made to replenish the window after every 100,000 bytes, so no response may shrink it
-    by that much.
-    """
+    """The client is made to replenish the window every 100,000 bytes, so no response may shrink it by that much."""
     monkeypatch.setattr(exchange, "_CONNECTION_CREDIT", 100_000)
     server = Server()
     for _ in range(5):
@@ -280,14 +279,16 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
     assert [request.sent for request in requests] == [True, True, False, False, False]
 
     # Cancelling a waiting request sends nothing. The next two take the places of those that finish.
-    assert server.client.cancel(requests[3]) == b""
-    server.answer(1)
-    server.answer(3)
+    output = server.client.cancel(requests[3])
+    assert output == b""
+    server.answer(stream_id=1)
+    server.answer(stream_id=3)
     assert [request.sent for request in requests] == [True, True, True, False, True]
 
-    # GOAWAY accepts streams up to 5, which is the third request.
-    server.receive(server.client.start(last := UnaryCall(), REQUEST_HEADERS, b""))
-    server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(5, frames.NO_ERROR)))
+    # A client's streams have odd IDs, so 5 is the third request.
+    last = UnaryCall()
+    server.receive(server.client.start(last, REQUEST_HEADERS, b""))
+    server.client.receive(goaway(last_accepted=5))
     assert [request.answer for request in requests[2:]] == [
         None,
         Status(statuses.CANCELLED, "the call was cancelled"),
@@ -317,7 +318,8 @@ def test_small_window_updates_do_not_produce_small_frames() -> None:
     server = Server()
     requests = []
     for _ in range(20):
-        server.client.start(request := UnaryCall(), REQUEST_HEADERS, b"x" * 60_000)
+        request = UnaryCall()
+        server.client.start(request, REQUEST_HEADERS, b"x" * 60_000)
         requests.append(request)
 
     window_update = frame(frames.WINDOW_UPDATE, 0, 0, frames.NUMBER.pack(100))
@@ -351,7 +353,7 @@ def test_goaway_fails_only_the_requests_that_were_not_accepted() -> None:
     server = Server()
     stream_id = server.send_request()
 
-    server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(stream_id, frames.NO_ERROR)))
+    server.client.receive(goaway(last_accepted=stream_id))
     assert server.client.exhausted
     assert server.request.answer is None
 
@@ -361,8 +363,8 @@ def test_goaway_fails_only_the_requests_that_were_not_accepted() -> None:
     server = Server()
     server.send_request()
 
-    # GOAWAY names the last stream that the server has accepted. This time there is none.
-    server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(0, frames.NO_ERROR)))
+    # This time the server has accepted no stream.
+    server.client.receive(goaway(last_accepted=0))
     assert server.request.answer == error_mapping.NOT_TAKEN
     assert not error_mapping.lookup(error_mapping.NOT_TAKEN).maybe_applied
 
@@ -375,7 +377,7 @@ def test_long_headers_of_a_request() -> None:
 
     request = next(event for event in server.events if isinstance(event, h2.events.RequestReceived))
     assert ("token", "t" * 40_000) in request.headers
-    assert server.body(1) == framed(b"question")
+    assert server.body(stream_id=1) == framed(b"question")
 
 
 def test_trailers_can_span_several_frames() -> None:
@@ -392,9 +394,7 @@ def open_stream(server: Server) -> tuple[int, StreamCall]:
 
 
 def test_messages_on_a_stream() -> None:
-    """Messages in both directions stay whole and in order, however they are split into frames, until the trailers end
-    it.
-    """
+    """Messages in both directions stay whole and in order across frames. The trailers end the stream."""
     server = Server()
     stream_id, stream = open_stream(server)
 
@@ -426,7 +426,7 @@ def test_a_server_waits_for_a_reader_that_is_behind() -> None:
     stream_id, stream = open_stream(server)
 
     def fill(data: bytes) -> int:
-        """Send as much of `data` as the window allows, and return the rest."""
+        """Send as much of `data` as the window allows, and return the number of bytes left."""
         while data and (window := min(server.h2.local_flow_control_window(stream_id), 16384)):
             server.h2.send_data(stream_id, data[:window])
             data = data[window:]
@@ -434,7 +434,8 @@ def test_a_server_waits_for_a_reader_that_is_behind() -> None:
         return len(data)
 
     long = framed(b"x" * (2 * STREAM_WINDOW))
-    assert fill(long) == 0
+    left = fill(long)
+    assert left == 0
 
     # The server tries to send two windows of small messages, 10,005 bytes each with their prefix, and gets stuck.
     left = fill(framed(b"y" * 10_000) * (2 * STREAM_WINDOW // 10_005))

@@ -103,9 +103,7 @@ async def test_a_server_that_accepts_connections_but_sends_no_settings(
 
 
 async def test_a_slow_call_does_not_affect_a_concurrent_one(server: ScriptedServer, pool: AsyncPool) -> None:
-    """The server holds two calls, and one times out. The other still gets its response, on a connection that stays in
-    use.
-    """
+    """The server holds two calls, and one times out. The other still gets its response, on the same connection."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -144,16 +142,17 @@ async def test_a_call_continues_on_a_dropped_connection(server: ScriptedServer, 
         tasks.append(asyncio.create_task(call(pool, seconds=None)))
         await wait_for_request(server)
         pool.drop_idle()
+    answered, unanswered = tasks
 
     connection, stream_id = waiting[0]
     connection.reply(stream_id)
     connection.send()
-    assert await tasks[0] == b""
+    assert await answered == b""
     assert await asyncio.to_thread(connection.ended.acquire, timeout=SECONDS)
 
     pool.close()
     with pytest.raises(TransportError, match="closed"):
-        await tasks[1]
+        await unanswered
 
 
 async def test_a_connection_that_was_idle_for_long_is_replaced(server: ScriptedServer, pool: AsyncPool) -> None:
@@ -189,8 +188,9 @@ async def test_a_connection_that_ends_before_the_call_that_waited_for_it(
 
 
 async def test_a_response_before_a_connection_that_broke(server: ScriptedServer, pool: AsyncPool) -> None:
-    """The server responds and resets the connection. A write fails before the client has read the response, which
-    stays.
+    """The server responds and resets the connection.
+
+    The client notices the reset first, by writing to the socket. The call must still get the response.
     """
 
     def answer(connection: Connection, stream_id: int) -> None:
@@ -237,9 +237,7 @@ async def test_a_garbage_collected_pool_closes_its_connection(server: ScriptedSe
 async def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(
     server: ScriptedServer, pool: AsyncPool
 ) -> None:
-    """The server never widens its flow-control window, so most of the megabyte is still in the client at
-    the timeout.
-    """
+    """The server never widens its flow-control window, so most of the megabyte is still unsent at the timeout."""
     await call(pool)
     server.discards_input = True
     with pytest.raises(TransportError) as caught:
@@ -332,10 +330,9 @@ def test_a_refused_connection_is_unreached_and_logs_nothing(
 
 @pytest.mark.linux
 async def test_a_call_that_is_cancelled_at_any_moment(server: ScriptedServer, pool: AsyncPool) -> None:
-    """Calls are cancelled after 0 to 99 turns of the loop, some while connecting. The next call works, and none is
-    queued.
-    """
+    """Calls are cancelled after 0 to 99 turns of the loop. The next call works, and none is left queued."""
     for attempt in range(200):
+        # Now and then, make the call open a new connection.
         if attempt % 20 == 0:
             pool.drop_idle()
         task = asyncio.create_task(call(pool))

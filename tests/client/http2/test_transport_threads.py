@@ -39,6 +39,7 @@ from coord._wire import statuses
 from coord.errors import ClosedError
 from tests.client.interrupts import everywhere
 from tests.client.scripted_server import Connection, ScriptedServer
+from tests.support.waiting import PATIENCE
 
 PATH = "/service/Method"
 
@@ -61,7 +62,7 @@ def pool(server: ScriptedServer) -> Iterator[Pool]:
     pool.close()
 
 
-def call(pool: Pool, message: bytes = b"", seconds: float | None = 20) -> Any:
+def call(pool: Pool, message: bytes = b"", seconds: float | None = PATIENCE) -> Any:
     return pool.call(PATH, message, None if seconds is None else now() + seconds, ())
 
 
@@ -72,7 +73,7 @@ class InterruptedByTest(Exception):
 class CallThread:
     """A call running in a thread."""
 
-    def __init__(self, pool: Pool, message: bytes = b"", seconds: float | None = 20) -> None:
+    def __init__(self, pool: Pool, message: bytes = b"", seconds: float | None = PATIENCE) -> None:
         self._work = (pool, message, seconds)
         self.answer: Any = None
         self._thread = threading.Thread(target=self._run)
@@ -86,7 +87,7 @@ class CallThread:
 
     def end(self) -> Any:
         """Wait for the call, and return its response or its error."""
-        self._thread.join(20)
+        self._thread.join(PATIENCE)
         assert not self._thread.is_alive()
         return self.answer
 
@@ -101,28 +102,30 @@ def test_threads_have_connections_of_their_own(server: ScriptedServer, pool: Poo
 
     both = [CallThread(pool), CallThread(pool)]
     while len(waiting) < 2:
-        assert server.activity.wait(20)
+        assert server.activity.wait(PATIENCE)
     assert len(server.connections) == 2
 
     for connection, _ in waiting:
         connection.end()
-    assert [thread.end().sent for thread in both] == [True, True]
+    errors = [thread.end() for thread in both]
+    assert [error.sent for error in errors] == [True, True]
 
 
 def test_idle_connections_are_closed_and_not_reused(server: ScriptedServer, pool: Pool) -> None:
     """A burst must not leak connections, and middleboxes silently drop idle ones."""
     # Five idle connections, of which only the last has been used recently.
-    connections = [pool._connect(now() + 20) for _ in range(5)]
+    connections = [pool._connect(now() + PATIENCE) for _ in range(5)]
     for connection in connections:
         pool._give_back(connection)
         connection.used -= dialing.IDLE_SECONDS + 1
-    connections[4].used = now()
+    recent = connections[-1]
+    recent.used = now()
 
     assert call(pool) == b""
-    assert [*pool._idle] == [connections[4]]
+    assert [*pool._idle] == [recent]
 
     # Once the last one is too old as well, the call opens a sixth.
-    connections[4].used -= dialing.IDLE_SECONDS + 1
+    recent.used -= dialing.IDLE_SECONDS + 1
     assert call(pool) == b""
     assert len(server.connections) == 6
 
@@ -156,18 +159,18 @@ def test_requests_share_an_open_stream(server: ScriptedServer, pool: Pool) -> No
     """`call_on_stream` keeps its stream open for the next request, as lease renewals do.
 
     The server responds with the number of requests on the connection, so b"1" shows a new one. That is needed after the
-    server has closed the old one, and with a new token. A request after a timeout works too.
+    server has closed the old one, and with a new login token. A request after a timeout works too.
     """
     server.answers_each_message = True
     server.answer = lambda connection, stream_id: connection.send_message(stream_id, b"%d" % connection.requests)
 
     def call_on_stream(metadata: Any = ()) -> Any:
-        return pool.call_on_stream(PATH, b"", now() + 20, metadata)
+        return pool.call_on_stream(PATH, b"", now() + PATIENCE, metadata)
 
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
 
     server.connections[0].end()
-    assert server.connections[0].ended.acquire(timeout=20)
+    assert server.connections[0].ended.acquire(timeout=PATIENCE)
     assert [call_on_stream(), call_on_stream()] == [b"1", b"2"]
 
     assert call_on_stream((("token", "new"),)) == b"1"
@@ -186,10 +189,12 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
     """Regression: while threads waiting for locks kept sending requests, a frozen server went undetected."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
+
+    # The server freezes, and the reader is woken before every read, so that it never sleeps.
     waker = Waker()
     call(pool)
     server.discards_input = True
-    stream = pool.stream(PATH, None, now() + 20, (), waker)
+    stream = pool.stream(PATH, None, now() + PATIENCE, (), waker)
 
     def read() -> None:
         while True:
@@ -222,7 +227,7 @@ def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(server: Sc
 
 def test_a_timeout_closes_no_other_connection(server: ScriptedServer, pool: Pool) -> None:
     """Regression: each timeout made every thread open a new connection to the overloaded server."""
-    connections = [pool._connect(now() + 20) for _ in range(5)]
+    connections = [pool._connect(now() + PATIENCE) for _ in range(5)]
     for connection in connections:
         pool._give_back(connection)
 
@@ -319,7 +324,8 @@ def test_a_slow_server_that_answers_pings_is_waited_for(
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     server.answer = never_respond
     waiting_call = CallThread(pool, seconds=0.5)
-    assert waiting_call.end().status.code == statuses.DEADLINE_EXCEEDED
+    error = waiting_call.end()
+    assert error.status.code == statuses.DEADLINE_EXCEEDED
 
 
 def test_a_server_that_ignores_pings_is_unavailable(
@@ -350,13 +356,13 @@ def test_a_server_that_takes_no_more_data(monkeypatch: pytest.MonkeyPatch) -> No
     connection._socket.settimeout(0)
 
     with server, contextlib.closing(connection), pytest.raises(TransportError, match="stopped responding"):
-        connection.send(bytes(1 << 24), now() + 20)
+        connection.send(bytes(1 << 24), now() + PATIENCE)
 
 
 def test_closing_the_pool_fails_calls_in_progress(server: ScriptedServer, pool: Pool) -> None:
     server.answer = never_respond
     waiting_call = CallThread(pool, seconds=None)
-    assert server.activity.wait(20)
+    assert server.activity.wait(PATIENCE)
 
     pool.close()
     assert isinstance(waiting_call.end(), TransportError)
@@ -432,7 +438,7 @@ def test_close_disconnects_even_if_a_child_has_inherited_the_socket(server: Scri
     duplicate = os.dup(connection._socket.fileno())
 
     connection.close()
-    ended = server.connections[0].ended.acquire(timeout=20)
+    ended = server.connections[0].ended.acquire(timeout=PATIENCE)
     os.close(duplicate)
     assert ended
 
@@ -448,7 +454,7 @@ def test_a_child_that_is_forked_during_a_call(server: ScriptedServer, monkeypatc
 
     connection.start(pool.headers(PATH, None, ()), b"")
     with pytest.raises(TransportError, match="forked"):
-        connection.wait(now() + 20)
+        connection.wait(now() + PATIENCE)
 
     connection.close()
     connection._socket.close()  # as the fork hook does
@@ -467,7 +473,7 @@ def test_a_broken_connection_sends_no_signal(server: ScriptedServer, pool: Pool)
         connection.abort()
         connection.start(pool.headers(PATH, None, ()), b"")
         with pytest.raises(TransportError, match=r"Broken pipe|reset by peer"):
-            connection.wait(now() + 20)
+            connection.wait(now() + PATIENCE)
         assert signal.SIGPIPE not in signal.sigpending()
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPIPE})
