@@ -1,4 +1,4 @@
-"""Calls to a real three-member cluster whose members are killed, frozen and restarted in turn."""
+"""Calls to a real three-member cluster that changes its leader or loses its majority."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coord._core.model import ClusterMember, ServerStatus
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
 from tests.support.both_apis import Api
 from tests.support.servers import ServerProcess, running_cluster
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(180)]
 
@@ -47,7 +47,7 @@ def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProces
 
     The survivor serves serializable reads, but no linearizable ones and no writes.
     """
-    with api.connect(endpoints(cluster[:1]), timeout=20) as client:
+    with api.connect(endpoints(cluster[:1]), timeout=PATIENCE) as client:
         api.run(client.put("minority", "x"))
 
         for member in cluster[1:]:

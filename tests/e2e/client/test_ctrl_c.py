@@ -1,4 +1,4 @@
-"""Ctrl-C during any wait of any recipe terminates the process promptly and leaves no keys or leases behind."""
+"""Ctrl-C during any wait of any recipe terminates the process promptly and cleans up its keys and leases."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from tests.conftest import make_server
 from tests.e2e.support.waits import WAITS
 from tests.support.both_apis import APIS
 from tests.support.servers import ROOT
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -30,7 +31,9 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
             # Other clients set up what each wait blocks on. An unreferenced guard would be released.
             kept = []
             for name, (prepare, _) in WAITS.items():
-                other = others.enter_context(coord.connect(server.endpoint, namespace=f"{api}/{name}/", timeout=20))
+                other = others.enter_context(
+                    coord.connect(server.endpoint, namespace=f"{api}/{name}/", timeout=PATIENCE)
+                )
                 kept.append(prepare(other))
 
             result = subprocess.run(
@@ -46,6 +49,6 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
             outcomes = dict(line.split(" ", 1) for line in result.stdout.splitlines())
             assert outcomes == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), result.stderr
 
-        with coord.connect(server.endpoint, timeout=20) as client:
+        with coord.connect(server.endpoint, timeout=PATIENCE) as client:
             # Only the shared leases of the hourly rate limit outlive their client.
             assert all(client.lease.time_to_live(lease).granted > 3600 for lease in client.lease.list())

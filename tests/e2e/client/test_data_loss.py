@@ -16,7 +16,7 @@ from coord.errors import ClosedError
 from coord.testing.server import FaultyServer
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import running
-from tests.support.waiting import in_thread, until
+from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 3
 Acquired = Callable[[], None]
@@ -105,25 +105,24 @@ def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
         restarted = time.monotonic()
         server.wait_ready()
 
-        # No loop may work again before the owners from before the loss have had one TTL to notice it.
+        # From here on, only work after the restart is recorded.
         for found in times.values():
             found.clear()
         with coord.connect(server.endpoint) as setup:
             setup.queue("jobs").put(b"after")
 
         until(lambda: all(times.values()), "all loops work again")
-        assert [name for name, found in times.items() if found[0] < restarted + TTL] == []
+        too_early = [name for name, found in times.items() if found[0] < restarted + TTL]
+        assert too_early == []
 
 
 @pytest.mark.slow
 def test_a_lease_that_a_restart_renews_does_not_prove_its_holder_alive() -> None:
-    """`unique` gives way to a holder whose lease is being renewed, and waits for a dead one to expire. It must run
-    here.
-    """
+    """`unique` gives way to a holder whose lease is being renewed, but waits for a dead one and then runs."""
     hold = (
         "import coord, sys, time\nwith coord.connect(sys.argv[1]).unique('sync', ttl=5): print('held'); time.sleep(60)"
     )
-    with FaultyServer() as server, coord.connect(server.url, timeout=20) as client:
+    with FaultyServer() as server, coord.connect(server.url, timeout=PATIENCE) as client:
         with Subprocess(sys.executable, "-uc", hold, server.url) as holder:
             holder.wait_for("held")
             holder.kill()

@@ -79,9 +79,7 @@ def exists(client: coord.Client, prefix: str) -> bool:
 
 
 def test_a_killed_holder_loses_its_sessions_but_not_its_explicit_leases(client: coord.Client) -> None:
-    """The holder also writes one key on a lease from `lease.grant`, and one on a session. "ours" is this process's
-    lock.
-    """
+    """The holder also writes a key on a lease from `lease.grant`, and one on a session. This process holds "ours"."""
     after = """
 client.put("explicit", "", lease=client.lease.grant(600).id)
 client.put("session", "", lease=client.session(500).lease)
@@ -91,7 +89,10 @@ client.put("session", "", lease=client.session(500).lease)
 
         dead.signal(signal.SIGKILL)  # not reaped: a zombie has exited too
         with client.lock("lock", timeout=PATIENCE):
-            assert [exists(client, key) for key in ("session", "explicit", "ours")] == [False, True, True]
+            assert not exists(client, "session")
+            assert exists(client, "explicit")
+            assert exists(client, "ours")
+
             latest = client.history("lock").events[-3:]
             assert [event.cause for event in latest if event.action == "lease_ended"] == ["expired"]
 
@@ -230,7 +231,8 @@ def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.
         (instance,) = client.instances("orders")
         before = client.get(instance.key)
 
-        with python(WORKER, instance.address.rpartition(":")[2]) as second:
+        _, _, port = instance.address.rpartition(":")
+        with python(WORKER, port) as second:
             second.wait_for("serving")
 
             first.kill()

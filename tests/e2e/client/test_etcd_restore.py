@@ -4,8 +4,8 @@
 snapshot while the client holds every kind of lock, a leadership and the first of two jobs. It releases them, lets
 another client acquire the locks and the leadership, and returns that client's highest fencing token.
 
-The restore brings the released keys back, with their old tokens. `tokens(*recipes)` acquires recipes and returns their
-tokens, which must still be higher than any that was given out before.
+The restore brings the released keys back, with their old tokens. `fences(*recipes)` acquires recipes and returns their
+fencing tokens, which must still be higher than any that was given out before.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def leader(client: coord.Client, ttl: float, timeout: float = PATIENCE) -> Any:
     return client.election("election", ttl=ttl, timeout=timeout).lead()
 
 
-def tokens(*recipes: Any) -> list[int]:
+def fences(*recipes: Any) -> list[int]:
     """Acquire all the recipes, release them, and return their fencing tokens."""
     with ExitStack() as stack:
         return [stack.enter_context(recipe).fence for recipe in recipes]
@@ -61,12 +61,12 @@ def back_up_while_held(etcd: ServerProcess, client: coord.Client, ttl: float) ->
     queue.put_many([b"first", b"second"])
 
     with ExitStack() as stack:
-        for recipe in (*locks(client, ttl), leader(client, ttl), queue.take()):
+        for recipe in (*locks(client, ttl=ttl), leader(client, ttl=ttl), queue.take()):
             stack.enter_context(recipe)
         client.maintenance.snapshot(etcd.home / "backup")
 
     with coord.connect(etcd.endpoint) as other:
-        return max(tokens(*locks(other, ttl), leader(other, ttl)))
+        return max(fences(*locks(other, ttl=ttl), leader(other, ttl=ttl)))
 
 
 def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> None:
@@ -78,7 +78,7 @@ def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> Non
         restore(etcd)
         etcd.start()
 
-        assert min(tokens(*locks(client, 120))) > latest
+        assert min(fences(*locks(client, ttl=120))) > latest
 
         # The job was taken after the snapshot, so it is available again, and its earlier claim is void.
         with coord.connect(etcd.endpoint) as other, other.queue("jobs").take() as job:
@@ -88,16 +88,14 @@ def test_tokens_increase_although_the_lease_survives(etcd: ServerProcess) -> Non
 
         # The leader's key is back on a lease that is still renewed. Only a restart of the client removes it.
         with pytest.raises(coord.LockTimeout):
-            tokens(leader(client, 120, timeout=0))
+            fences(leader(client, ttl=120, timeout=0))
 
     with coord.connect(etcd.endpoint) as restarted:
-        assert min(tokens(leader(restarted, 120))) > latest
+        assert min(fences(leader(restarted, ttl=120))) > latest
 
 
 def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerProcess) -> None:
-    """The server stays down until the client has given up its lease. The restored keys then expire, and all is
-    available.
-    """
+    """The server stays down until the client has given up its lease. The restored keys then expire."""
     with coord.connect(etcd.endpoint, timeout=PATIENCE) as client:
         latest = back_up_while_held(etcd, client, ttl=5)
         stale = client.queue("jobs", ttl=5).take()
@@ -106,7 +104,7 @@ def test_nothing_is_left_behind_if_clients_stay_out_for_their_ttl(etcd: ServerPr
         until(stale.lost.is_set, "the TTL has passed")
         etcd.start()
 
-        assert min(tokens(*locks(client, 5), leader(client, 5))) > latest
+        assert min(fences(*locks(client, ttl=5), leader(client, ttl=5))) > latest
 
         queue = client.queue("jobs", backoff=0)
         with queue.take(timeout=PATIENCE) as one, queue.take(timeout=PATIENCE) as another:

@@ -13,6 +13,7 @@ import pytest
 import coord
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown
 from coord.testing.server import FaultyServer
+from tests.support.waiting import PATIENCE
 
 pytestmark = pytest.mark.timeout(120)
 pytest_plugins = ["pytester"]
@@ -34,11 +35,11 @@ def test_an_expired_lease_loses_the_lock(server: FaultyServer, client: coord.Cli
     held = client.lock("stock", ttl=2).acquire()  # it renews its lease every second
     server.expire(held.lease)
 
-    assert held.lost.wait(20)
+    assert held.lost.wait(PATIENCE)
     with pytest.raises(coord.LockLost):
         held.check()
 
-    with client.lock("stock", timeout=20):
+    with client.lock("stock", timeout=PATIENCE):
         pass
 
 
@@ -46,7 +47,8 @@ def test_compacted_revisions_cannot_be_read(server: FaultyServer, client: coord.
     first = client.put("a", "1").revision
     client.put("a", "2")
 
-    assert server.compact() > first
+    compacted = server.compact()
+    assert compacted > first
     with pytest.raises(Compacted):
         client.get("a", revision=first)
 
@@ -54,7 +56,7 @@ def test_compacted_revisions_cannot_be_read(server: FaultyServer, client: coord.
 def test_a_restart_keeps_data_and_locks(server: FaultyServer, client: coord.Client) -> None:
     with client.lock("stock") as held:
         server.restart()
-        held.put("a", "1", timeout=20)
+        held.put("a", "1", timeout=PATIENCE)
 
     found = client.get("a")
     assert found is not None
@@ -69,7 +71,7 @@ def test_nothing_is_forwarded_during_a_partition(server: FaultyServer, client: c
             client.get("a", timeout=0.3)
         assert server.direct.get("a") is not None
 
-    assert client.get("a", timeout=20) is not None
+    assert client.get("a", timeout=PATIENCE) is not None
 
 
 def test_lost_replies_leave_the_outcome_unknown(server: FaultyServer, client: coord.Client) -> None:
@@ -79,7 +81,7 @@ def test_lost_replies_leave_the_outcome_unknown(server: FaultyServer, client: co
         client.put("a", "2", timeout=0.5)
 
     assert unknown.value.outcome_known is False
-    found = client.get("a", timeout=20)
+    found = client.get("a", timeout=PATIENCE)
     assert found is not None
     assert found.text == "2"
 
@@ -115,18 +117,19 @@ def test_a_suspended_server_answers_afterwards(server: FaultyServer, client: coo
     client.put("a", "1")
     with server.freeze(), pytest.raises((CallTimeout, OutcomeUnknown)):
         client.get("a", timeout=0.3)
-    assert client.get("a", timeout=20) is not None
+    assert client.get("a", timeout=PATIENCE) is not None
 
 
 def test_clients_log_in_again_after_drop_token() -> None:
     with FaultyServer(user="ann", password="secret") as server:
         with coord.connect(server.url, timeout=10, user="ann", password="secret") as client:
             client.put("k", "1")
-            with client.lock("stock", ttl=2) as held, client.watch("k") as events:
+            with client.lock("stock", ttl=2) as held, client.watch("k") as watch:
                 server.drop_token()
                 client.put("k", "2")  # rejected, then retried with a new token
-                assert [event.item.text for event in next(iter(events)).events] == ["2"]
-                assert not held.lost.wait(4)  # spans two renewals: the keeper logs in by itself
+                batch = next(iter(watch))
+                assert [event.item.text for event in batch.events] == ["2"]
+                assert not held.lost.wait(4)  # twice the TTL, so renewals must log in again
                 held.put("stock/apples", "12")
 
         with coord.connect(server.url, timeout=10) as stranger, pytest.raises(coord.AuthenticationFailed):
@@ -207,9 +210,7 @@ def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, m
 
 
 def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An inner pytest run uses `coord_client` and `coord_server`. Each test gets an empty server, and no client is
-    left.
-    """
+    """In an inner pytest run with `coord_client`, each test gets an empty server, and leaks no client."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # a checkout that is not installed has no entry point
     pytester.makepyfile(
         """

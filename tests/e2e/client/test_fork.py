@@ -264,9 +264,7 @@ with coord.connect(endpoint) as client, client.config("missed-config/", on_chang
 
 
 def test_a_child_keeps_the_values_of_its_parent_until_there_are_others(forked_server: ServerProcess) -> None:
-    """The stored value is invalid at the fork. The child has the parent's last valid value and the error, not the
-    default.
-    """
+    """The stored value is invalid at the fork. The child gets the last valid value and the error, not the default."""
     run(
         forked_server,
         """
@@ -418,7 +416,7 @@ with coord.connect(endpoint) as client, client.discover("forked") as view, clien
 
 
 def test_a_childs_own_watch_outlives_what_it_inherited(forked_server: ServerProcess) -> None:
-    """Garbage-collecting the parent's watch in the child must not cancel the child's watch."""
+    """The child closes the watch that it inherited. That must cancel neither its own watch nor the parent's."""
     run(
         forked_server,
         """
@@ -490,8 +488,7 @@ with coord.connect(url) as client:
 
 
 def test_a_child_that_closes_all_descriptors_keeps_its_files_intact(forked_server: ServerProcess) -> None:
-    """A daemon closes all descriptors, and its own files then reuse their numbers. coord must not write to or close
-    them.
+    """A daemon closes all descriptors, and its own files then reuse their numbers. coord must not touch those.
 
     The child begins without any of coord's descriptors, and its 40 new files must stay open and empty.
     """

@@ -30,8 +30,9 @@ def shared_server() -> Iterator[ServerProcess]:
 def test_a_child_inherits_nothing_and_the_parent_keeps_everything(
     shared_server: ServerProcess, method: str, api: str
 ) -> None:
-    """The program holds every recipe and starts a child, which checks that it holds none. It prints "intact" if it
-    still does.
+    """The program holds every recipe and starts a child, which checks that it holds none.
+
+    The parent prints "intact" if it still holds all of them afterwards.
     """
     arguments = ["-W", "ignore::DeprecationWarning", "-m", "tests.e2e.support.forking", method, api]
     result = subprocess.run(

@@ -19,7 +19,7 @@ import coord
 from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support import golang
 from tests.support.servers import ServerProcess
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -63,7 +63,7 @@ def peer(program: Path, server: ServerProcess) -> Iterator[Peer]:
 
 @pytest.fixture
 def client(server: ServerProcess) -> Iterator[coord.Client]:
-    with coord.connect(server.endpoint, timeout=20) as connected:
+    with coord.connect(server.endpoint, timeout=PATIENCE) as connected:
         yield connected
 
 

@@ -16,7 +16,7 @@ import coord
 from tests.conftest import make_server
 from tests.e2e.support.subprocesses import Subprocess, alive
 from tests.support.servers import Port
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -93,7 +93,7 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
 
         with (
             Subprocess(sys.executable, *arguments, "web:application", environment=environment) as master,
-            coord.connect(server.endpoint, timeout=20) as client,
+            coord.connect(server.endpoint, timeout=PATIENCE) as client,
         ):
             until(lambda: "Booting worker" in master.text, "the workers are there")
             lock = client.lock("master").holder()

@@ -74,9 +74,7 @@ def test_producers_workers_and_purges_of_the_previous_release(server_name: str, 
 
 @pytest.mark.parametrize("server_name", SERVERS)
 def test_a_wait_survives_a_change_of_leader(server_name: str) -> None:
-    """Two threads wait for jobs when the cluster's leader is killed. One job is then completed, and the other
-    cancelled.
-    """
+    """Two threads wait for jobs when the cluster's leader is killed. One job is then completed, the other cancelled."""
     with running_cluster(server_name) as members:
         leader = leader_of(members)
         with coord.connect([member.endpoint for member in members], timeout=PATIENCE) as client:

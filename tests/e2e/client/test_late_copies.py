@@ -239,7 +239,8 @@ async def run_scenario(scenario: Scenario, client: Any, relay: Relay, nth: int) 
     later_requests = itertools.count()
 
     def withholds(request: Request) -> bool:
-        # A real copy arrives only once. If it kept arriving, it would recreate its key faster than a client can act.
+        # Deliver the copy before eight of the later requests. A real one arrives only once, and if it kept arriving,
+        # it would recreate its key faster than a client can act.
         if relay.abandoned and not relay.applies_first and "KV/" in request.path and 0 < next(later_requests) < 9:
             relay.deliver_late_copies()
         return request.writes and next(writes) == nth

@@ -88,8 +88,8 @@ def test_twenty_processes_started_together_share_one_server(local: LocalServer) 
             assert process.wait_for_exit(120) == 0, process.text
 
     with coord.connect() as client:
+        # A second server would have received some of the puts.
         assert client.range("key-", prefix=True).count == 20
-        # All puts share one history; a second server would have its own.
         assert client.get("key-00") is not None
     assert len(servers_of(local)) == 1
 
@@ -145,9 +145,8 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
         os.kill(first, signal.SIGKILL)
         until(lambda: local.status().running and pid_of(local) != first, "another server runs")
 
+        # 220 more lines take the holder at least eleven seconds, which is longer than its TTL.
         lines_before = len(holder.stdout.lines)
-        # Eleven seconds is longer than the TTL. Half of that was too short for startup on a busy machine.
-        # 220 lines of the holder take eleven seconds.
         until(lambda: len(holder.stdout.lines) > lines_before + 220, "the holder goes on", seconds=60)
         assert holder.running, holder.text
 
@@ -183,8 +182,9 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a lock that cannot be deleted")
 @pytest.mark.slow
 def test_a_lock_has_one_owner_after_the_directory_is_deleted(local: LocalServer) -> None:
-    """Deleting the directory makes the second client start an empty server. That must not grant the lock while the
-    first holder's lease may still be valid.
+    """Deleting the directory makes the second client start an empty server.
+
+    That must not grant the lock while the first holder's lease may still be valid.
     """
     with coord.connect(timeout=PATIENCE) as first, coord.connect(timeout=PATIENCE) as second:
         held = first.lock("stock", ttl=6).acquire()
@@ -231,7 +231,8 @@ def test_one_warning_points_to_the_caller_unless_it_was_allowed(allowed: str, lo
 
     with Subprocess(sys.executable, "-c", code, environment={"COORD_LOCAL": allowed}) as process:
         assert process.wait_for_exit() == 0, process.text
-        assert re.findall(r"(\S+) LocalServerNotice", process.text) == ([] if allowed else ["<string>:4:"])
+        warned_at = re.findall(r"(\S+) LocalServerNotice", process.text)
+        assert warned_at == ([] if allowed else ["<string>:4:"])
 
 
 @pytest.mark.parametrize(
@@ -375,20 +376,19 @@ def test_the_error_of_a_failed_start_contains_the_log(local: LocalServer) -> Non
     # The server cannot start, because its data directory is a file.
     (local.directory / "data").write_text("not a directory")
     with pytest.raises(LocalServerError, match="log"):
-        local.ensure(20)
+        local.ensure(PATIENCE)
 
 
 def test_stop_does_not_kill_a_process_that_reuses_an_old_process_id(local: LocalServer) -> None:
-    """A stale server.json names an unrelated process when a new server begins to start. `stop` must end only the new
-    one.
-    """
+    """A stale server.json names an unrelated process while a new server starts. `stop` must end only the server."""
     local.directory.mkdir(mode=0o700)
     with python("import time; time.sleep(60)") as unrelated:
         (local.directory / "server.json").write_text(json.dumps({"pid": unrelated.pid}))
 
         with python(TAKE, str(local.directory)) as starting:
             starting.wait_for("taken")
-            assert local.stop() is True
+            stopped = local.stop()
+            assert stopped is True
             assert starting.wait_for_exit() == -signal.SIGTERM
 
         assert unrelated.running

@@ -1,4 +1,4 @@
-"""A registered application deregisters before its lease expires, however it exits.
+"""A registered application that is ended by a signal deregisters, without waiting for its lease to expire.
 
 `command(…)` starts `coord`, and `python(…)` a program. The SERVES programs register an instance with a TTL of 60 s,
 print "serving" and sleep. SERVES_UNTIL_SIGTERM registers nothing itself. It prints "serving N" at its start and "ending
@@ -16,7 +16,7 @@ import coord
 from tests.e2e.support.subprocesses import coord as command
 from tests.e2e.support.subprocesses import python
 from tests.support.servers import ServerProcess
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 SERVES = """
 import os, sys, time
@@ -52,7 +52,10 @@ def test_a_signal_deregisters_the_application(
     server: ServerProcess, prefix: bytes, program: str, ending: signal.Signals, code: int
 ) -> None:
     service = f"orders {prefix.decode()} {ending} {hash(program)}"
-    with coord.connect(server.endpoint, timeout=20) as client, python(program, server.endpoint, service) as process:
+    with (
+        coord.connect(server.endpoint, timeout=PATIENCE) as client,
+        python(program, server.endpoint, service) as process,
+    ):
         process.wait_for("serving")
         until(lambda: len(client.instances(service)) == 1, "it is registered")
 
@@ -72,7 +75,7 @@ def test_the_register_command_takes_its_instance_out(
         process.signal(ending)
         assert process.wait_for_exit() == 0, process.text
 
-    with coord.connect(server.endpoint, timeout=20) as client:
+    with coord.connect(server.endpoint, timeout=PATIENCE) as client:
         assert client.instances(service) == ()
 
 
@@ -105,7 +108,7 @@ def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, pre
     """With `--drain`, SIGTERM deregisters the instance immediately, but reaches the command only after the 1000 s."""
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     arguments = ("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--drain", "1000")
-    with command(*arguments, "--", *program) as process, coord.connect(server.endpoint, timeout=20) as client:
+    with command(*arguments, "--", *program) as process, coord.connect(server.endpoint, timeout=PATIENCE) as client:
         process.wait_for("serving 1")
 
         process.signal(signal.SIGTERM)

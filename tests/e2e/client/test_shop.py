@@ -27,16 +27,14 @@ def order(port: int, item: str) -> str:
 
 
 def test_the_programs_of_the_shop_work_together() -> None:
-    """honcho starts the four programs. An order is accepted and packed, a discount applies, and Ctrl-C deregisters the
-    shop.
-    """
+    """honcho starts the four programs. An order is packed, a discount applies, and Ctrl-C deregisters the shop."""
     with make_server("bundled") as server, closing(Port()) as port, coord.connect(server.start().endpoint) as client:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"COORD_ENDPOINTS": server.endpoint, "PATH": path}
         start = f"cd '{ROOT}/examples/shop' && exec honcho start --port {port.number} web worker helper scheduler"
 
         with Subprocess("sh", "-c", start, environment=environment) as shop:
-            until(lambda: client.instances("shop") or not shop.running, "the web service is registered", 60)
+            until(lambda: client.instances("shop") or not shop.running, "the web service is registered", seconds=60)
             assert order(port.number, "apples") == "order 1: apples for 100\n", shop.text
             shop.wait_for("packed order 1: apples")
 

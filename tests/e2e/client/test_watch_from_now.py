@@ -113,9 +113,7 @@ def test_no_waiter_sleeps_through_a_restore(etcd: ServerProcess, threads: Thread
                 assert isinstance(error, ClusterReset | JobNotFound)
             elif not bump:  # the revision has gone back, which the first read reports to the whole client
                 assert isinstance(error, ClusterReset | LeaseLost | None)
-
-            # The parties of a barrier find that their own keys are gone.
-            elif prepare in blocked_calls.PARTIES:
+            elif prepare in blocked_calls.PARTIES:  # the parties of a barrier find that their own keys are gone
                 assert isinstance(error, LeaseLost)
             else:
                 assert error is None

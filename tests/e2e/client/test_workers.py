@@ -94,7 +94,8 @@ def wait_for_two_handlers(folder: Path) -> None:
 def test_sigterm_lets_jobs_finish_within_the_grace_period(
     fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path, style: str
 ) -> None:
-    with coord.connect((server := fresh_server()).endpoint) as client:
+    server = fresh_server()
+    with coord.connect(server.endpoint) as client:
         work = client.queue("work")
 
         # Job 0 takes an hour and outlasts the grace period. Job 1 takes a second.
@@ -117,7 +118,8 @@ def test_sigterm_stops_all_workers_together(
     fresh_server: Callable[[], ServerProcess], start: Start, tmp_path: Path, style: str
 ) -> None:
     """One SIGTERM stops the workers of both queues. Their running jobs finish, and neither takes a new one."""
-    with coord.connect((server := fresh_server()).endpoint) as client:
+    server = fresh_server()
+    with coord.connect(server.endpoint) as client:
         work = client.queue("work")
         other = client.queue("other")
         worker = start(server.endpoint, style, grace=PATIENCE, ttl=30)
@@ -144,10 +146,9 @@ def wait_for_depth(work: coord.Queue, left: int) -> None:
 
 @pytest.mark.slow
 def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_path: Path) -> None:
-    """Eight processes work through the jobs while they are killed, terminated and paused, and the cluster's leader
-    crashes.
+    """Eight processes work through the jobs while they are killed, terminated and paused, and the leader crashes.
 
-    Every sound job must be done at least once, only the failing ones may be dead, and no `unique_key` may stay
+    Every sound job must be done at least once, exactly the failing ones must be dead, and no `unique_key` may stay
     reserved.
     """
     rng = random.Random(0)

@@ -149,7 +149,8 @@ def test_a_command_and_its_children_end_with_the_lock(python: Start, client: coo
     if event == "coord is killed":
         child.kill()
     else:
-        client.lease.revoke(client.range(f"{event}/", prefix=True).items[0].lease)
+        lock_key = client.range(f"{event}/", prefix=True).items[0]  # the lock is named after the event
+        client.lease.revoke(lock_key.lease)
         assert child.wait() == 76
 
     wait_for_exit(grandchild)
