@@ -1,4 +1,4 @@
-"""`coord elect NAME [VALUE]` against the bundled server and etcd, with and without etcdctl.
+"""`coord elect NAME [VALUE]` against the bundled server and etcd.
 
 `elect(server, name, value)` starts that command as a process. It prints its key and its value once it leads. With `-l`
 it only listens, and prints those of each leader. `wait_for(text)` waits for a line of output that contains the text.
@@ -44,7 +44,9 @@ def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes
             second.signal(signal.SIGINT)
             second.wait_for_exit()
 
-        assert [line for _, line in listener.lines if not line.startswith(name)] == ["first", "second"]
+        # The listener prints two lines for each leader: its key, which begins with the name, and its value.
+        values = [line for _, line in listener.lines if not line.startswith(name)]
+        assert values == ["first", "second"]
 
 
 def test_a_timeout_exits_with_75_and_lost_leadership_with_76(server: ServerProcess, prefix: bytes) -> None:
@@ -67,7 +69,8 @@ def test_listening_prints_json_and_refuses_a_value(server: ServerProcess, prefix
     name = prefix.decode() + "json"
     with elect(server, "-l", name, "-w", "json") as listener:
         listener.wait_for("{")
-        assert json.loads(listener.stdout.lines[0][1]) == {"kvs": [], "count": 0}
+        _time, first_line = listener.stdout.lines[0]
+        assert json.loads(first_line) == {"kvs": [], "count": 0}
 
     with elect(server, "-l", name, "value") as wrong:
         # 2 is the exit code of a usage error.

@@ -21,6 +21,7 @@ import coord
 from tests.conftest import make_server
 from tests.e2e.support.subprocesses import coord as command
 from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE
 
 # A command that prints its process ID and DB_URL, and exits with 3 on SIGTERM.
 PRINTS_URL = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
@@ -39,7 +40,7 @@ sys.exit(int(signal.sigwait(numbers)))
 
 @pytest.fixture
 def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
-    with coord.connect(server.endpoint, namespace=prefix, timeout=20) as client:
+    with coord.connect(server.endpoint, namespace=prefix, timeout=PATIENCE) as client:
         yield client
 
 
@@ -86,7 +87,7 @@ def test_it_restarts_a_command_when_a_key_changes(server: ServerProcess, prefix:
 
 def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
     with make_server("bundled").start() as server:
-        with coord.connect(server.endpoint, timeout=20) as client:
+        with coord.connect(server.endpoint, timeout=PATIENCE) as client:
             client.put("/app/db/url", "db1")
 
         arguments = ("--endpoints", server.endpoint, "env", "/app/", "--restart", "--")
@@ -98,7 +99,7 @@ def test_the_variables_survive_a_data_loss_but_not_a_deletion() -> None:
             server.lose_data()
             server.start()
             process.wait_for("has lost the configuration")
-            with coord.connect(server.endpoint, timeout=20) as client:
+            with coord.connect(server.endpoint, timeout=PATIENCE) as client:
                 client.put("/app/level", "info")
                 process.wait_for("[db1] [info]")
                 client.put("/app/db/url", "db2")
@@ -149,5 +150,5 @@ def test_a_change_does_not_signal_a_command_that_is_stopping(
 
 def test_a_command_that_does_not_exist(server: ServerProcess) -> None:
     with command("--endpoints", server.endpoint, "env", "/app/", "--", "no-such-program") as process:
-        assert process.wait_for_exit() == 127
+        assert process.wait_for_exit() == 127  # as in a shell
     assert process.text == "coord: cannot run no-such-program: No such file or directory"

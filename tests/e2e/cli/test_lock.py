@@ -4,8 +4,8 @@
 prints "out LABEL". `wait_for(text)` waits for such a line, and returns the time at which it arrived.
 `processes_under(name)` finds the processes that were started under a lock.
 
-`coord lock` runs its command through the "launcher", `coord._system.launch`, which ends all of the command's
-descendants: first with SIGTERM, and after GRACE_SECONDS with SIGKILL.
+`coord lock` runs its command through the "launcher", `coord._system.launch`. If that has to stop the command, it also
+ends all of its descendants: first with SIGTERM, and after GRACE_SECONDS with SIGKILL.
 
 The exit code is the command's own, 75 if the lock was busy, 76 if it was lost, 127 if the command does not exist, 2 for
 a usage error, and 128 + N after signal N.
@@ -30,14 +30,14 @@ import coord as coord_client
 from tests.e2e.support.subprocesses import Subprocess, alive, coord, python
 from tests.support.etcdctl import etcdctl as find_etcdctl
 from tests.support.servers import ServerProcess
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
 
 SAY = str(Path(__file__).parents[1] / "support" / "say.py")
 
 
-def under_lock(server: ServerProcess, name: str, label: str, seconds: float, *options: str) -> Subprocess:
+def under_lock(server: ServerProcess, name: str, label: str, *options: str, seconds: float) -> Subprocess:
     """Start `coord lock` with a command that prints "in LABEL PID", sleeps for `seconds`, and prints "out LABEL"."""
     arguments = ("--endpoints", server.endpoint, "lock", *options, name, "--", sys.executable, SAY, label, str(seconds))
     return coord(*arguments)
@@ -60,18 +60,18 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
     Its command dies too, and the waiter gets the lock after the TTL.
     """
     name = prefix.decode() + "killed"
-    with under_lock(server, name, "a", 60, "--ttl", "3") as holder:
+    with under_lock(server, name, "a", "--ttl", "3", seconds=60) as holder:
         holder.wait_for("in a")
         announcement = next(line for _, line in holder.stdout.lines if line.startswith("in a"))
-        command = int(announcement.split()[2])
+        command_pid = int(announcement.split()[2])
 
-        with under_lock(server, name, "b", 0.1, "--ttl", "3") as waiter:
+        with under_lock(server, name, "b", "--ttl", "3", seconds=0.1) as waiter:
             time.sleep(0.5)
             assert waiter.printed_at("in b") is None
 
             killed = time.monotonic()
             holder.kill()
-            until(lambda: not alive(command), "the command dies too", 5)
+            until(lambda: not alive(command_pid), "the command dies too", seconds=5)
 
             # The TTL, plus the server's half-second check interval, plus a margin for a loaded machine.
             assert waiter.wait_for("in b") - killed < 3 + 0.5 + 3
@@ -79,14 +79,13 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
 
 
 def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, prefix: bytes, etcdctl: str) -> None:
-    """coord, etcdctl and coord again run commands under one lock. Each must begin only after the previous one has
-    ended.
+    """coord, etcdctl and coord again run commands under one lock. Each must wait for the end of the previous one.
 
     The 0.05 s allow for the outputs being read by different threads.
     """
     name = prefix.decode() + "both"
     environment = {"ETCDCTL_ENDPOINTS": server.target}
-    with under_lock(server, name, "ours", 1.5) as ours:
+    with under_lock(server, name, "ours", seconds=1.5) as ours:
         ours.wait_for("in ours")
 
         with Subprocess(etcdctl, "lock", name, sys.executable, SAY, "theirs", "1.5", environment=environment) as theirs:
@@ -95,7 +94,7 @@ def test_coord_lock_and_etcdctl_lock_exclude_each_other(server: ServerProcess, p
             # `wait_for` returns the time at which the line was read.
             assert ours.wait_for("out ours") <= theirs.wait_for("in theirs") + 0.05
 
-            with under_lock(server, name, "again", 0.1) as again:
+            with under_lock(server, name, "again", seconds=0.1) as again:
                 again.wait_for("in again")
                 assert theirs.wait_for("out theirs") <= again.wait_for("in again") + 0.05
 
@@ -113,12 +112,12 @@ def test_environment_and_exit_code_of_the_command(server: ServerProcess, prefix:
 
 def test_exit_codes_of_a_busy_lock_and_of_a_missing_command(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "busy"
-    with under_lock(server, name, "a", 30) as holder:
+    with under_lock(server, name, "a", seconds=30) as holder:
         holder.wait_for("in a")
 
-        with under_lock(server, name, "b", 0, "--no-wait") as other:
+        with under_lock(server, name, "b", "--no-wait", seconds=0) as other:
             assert other.wait_for_exit() == 75, other.text
-        with under_lock(server, name, "c", 0, "--timeout", "0.3") as other:
+        with under_lock(server, name, "c", "--timeout", "0.3", seconds=0) as other:
             assert other.wait_for_exit() == 75, other.text
             assert "it is held by MainThread" in other.text
 
@@ -129,16 +128,16 @@ def test_exit_codes_of_a_busy_lock_and_of_a_missing_command(server: ServerProces
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + f"given-up-{number}"
-    with under_lock(server, name, "a", 60) as holder:
+    with under_lock(server, name, "a", seconds=60) as holder:
         holder.wait_for("in a")
 
-        with under_lock(server, name, "b", 0) as waiter:
+        with under_lock(server, name, "b", seconds=0) as waiter:
             until(lambda: contenders(server, name) == 2, "two stand in line")
             waiter.signal(number)
             assert waiter.wait_for_exit(10) in (130, 143)
 
         # If the key had been left behind, this process would wait for the dead one's lease to expire.
-        with under_lock(server, name, "c", 0) as third:
+        with under_lock(server, name, "c", seconds=0) as third:
             until(lambda: contenders(server, name) >= 2, "it stands in line")
 
             holder.signal(signal.SIGTERM)
@@ -152,12 +151,12 @@ def test_a_holder_that_was_suspended_too_long_ends_its_command(
 ) -> None:
     server = fresh_server()
     name = prefix.decode() + "frozen"
-    with under_lock(server, name, "a", 60, "--ttl", "2") as holder:
+    with under_lock(server, name, "a", "--ttl", "2", seconds=60) as holder:
         holder.wait_for("in a")
 
         # The holder is suspended until its lease has expired and another process has the lock.
         holder.signal(signal.SIGSTOP)
-        with under_lock(server, name, "b", 0.1, "--ttl", "2") as other:
+        with under_lock(server, name, "b", "--ttl", "2", seconds=0.1) as other:
             other.wait_for("in b")
 
         holder.signal(signal.SIGCONT)
@@ -178,9 +177,7 @@ def processes_under(name: str) -> list[str]:
 def test_the_command_is_ended_before_the_lease_expires(
     fresh_server: Callable[..., ServerProcess], tmp_path: Path
 ) -> None:
-    """The server dies, so the lease cannot be renewed. The command gets SIGTERM, and is killed although it ignores
-    that.
-    """
+    """The server dies, so the lease cannot be renewed. The command gets SIGTERM, ignores it, and is killed."""
     server = fresh_server()
     mark = tmp_path / "mark"
 
@@ -190,10 +187,11 @@ def test_the_command_is_ended_before_the_lease_expires(
         holder.wait_for("in a")
 
         server.kill()
-        # Its lease lives for four seconds after the last renewal, which was before the kill.
-        until(lambda: not processes_under("gone"), "the command to be killed", 4 + 2)
 
-        assert holder.wait_for_exit(20) == 76, holder.text
+        # The limit is the TTL plus a margin for a loaded machine, so the lease may have expired by then.
+        until(lambda: not processes_under("gone"), "the command to be killed", seconds=4 + 2)
+
+        assert holder.wait_for_exit(PATIENCE) == 76, holder.text
         assert not holder.stderr.text.endswith("was lost: "), "the message lacks the cause of the loss"
         assert mark.exists(), "the command was not asked to end first"
 
@@ -211,7 +209,7 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
         holder.wait_for_exit()
 
         if number == signal.SIGKILL:  # the children are orphaned in that case
-            until(lambda: not processes_under(name), "the kernel and the launcher to end them", 5)
+            until(lambda: not processes_under(name), "the kernel and the launcher to end them", seconds=5)
         assert not processes_under(name)
         assert "more" not in holder.text
 
@@ -229,7 +227,8 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
         launcher.signal(signal.SIGTERM)
         assert launcher.wait_for_exit(10) == 128 + signal.SIGTERM
 
-        assert not alive(int(launcher.stdout.text.split()[1]))
+        child_pid = int(launcher.stdout.text.split()[1])  # from the line "pid N"
+        assert not alive(child_pid)
 
 
 def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
@@ -279,7 +278,7 @@ def test_job_control_in_a_terminal(server: ServerProcess, prefix: bytes) -> None
         shell.wait_for("read-two")
 
         shell.kill()  # as if the terminal was closed
-        until(lambda: not processes_under(name), "all to be ended", 10)
+        until(lambda: not processes_under(name), "all to be ended", seconds=10)
 
 
 def test_help_and_invalid_commands() -> None:
@@ -299,8 +298,9 @@ def test_help_and_invalid_commands() -> None:
 def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: bytes) -> None:
     one, two = (prefix.decode() + name for name in ("shop/a", "shop/b"))
     with coord_client.connect(server.endpoint) as first, coord_client.connect(server.endpoint) as second:
-        held = [first.lock(one).acquire(), second.rlock(two, owner="job-7").acquire()]
-        with under_lock(server, one, "c", 0.0) as waiter:
+        held_one = first.lock(one).acquire()
+        held_two = second.rlock(two, owner="job-7").acquire()
+        with under_lock(server, one, "c", seconds=0.0) as waiter:
             until(lambda: contenders(server, one) == 2, "it stands in the queue")
 
             with coord("--endpoints", server.endpoint, "locks", prefix.decode()) as listed:
@@ -312,14 +312,15 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
 
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
                 assert listed.wait_for_exit() == 0, listed.text
-                reported = json.loads(listed.stdout.lines[0][1])
+                _time, first_line = listed.stdout.lines[0]
+                reported = json.loads(first_line)
                 assert [lock["name"] for lock in reported["locks"]] == [one, two]
                 assert [contender["holds"] for contender in reported["locks"][0]["contenders"]] == [True, False]
                 assert reported["cycles"] == []
 
-            held[0].release()
+            held_one.release()
             assert waiter.wait_for_exit() == 0, waiter.text
-        held[1].release()
+        held_two.release()
 
 
 COUNTING = """

@@ -77,8 +77,9 @@ def test_envoys_template(client: coord.Client, tmp_path: Path) -> None:
     template = re.search(r"^## Envoy\n.*?^```jinja\n(.*?)^```", page, re.S | re.M)
     assert template
     with client.register("orders", "10.0.0.7:80", id="1"), client.register("orders", "[::1]:80", id="2", weight=3):
-        endpoints = yaml.safe_load(Rendered(client, tmp_path, template[1]).update())["resources"][0]["endpoints"]
+        rendered = Rendered(client, tmp_path, template[1]).update()
 
+    endpoints = yaml.safe_load(rendered)["resources"][0]["endpoints"]
     addresses = [endpoint["endpoint"]["address"]["socket_address"] for endpoint in endpoints[0]["lb_endpoints"]]
     assert addresses == [{"address": "10.0.0.7", "port_value": 80}, {"address": "::1", "port_value": 80}]
 

@@ -1,4 +1,4 @@
-"""Without a server, `coord` commands fail immediately, even those that normally wait indefinitely.
+"""Without a server, `coord` commands report an error, even those that normally wait indefinitely.
 
 `coord(…)` starts the command as a process, and `text` is all of its output. Nothing listens on 127.0.0.1:1. A usage
 error exits with 2, and any other error with 1.
@@ -81,7 +81,8 @@ def test_cluster_start_reports_members_that_die() -> None:
         process.wait_for("export COORD_ENDPOINTS", 60)
 
         # The second line of the output describes the only member, and ends with its process ID.
-        member_pid = int(process.stdout.lines[1][1].split()[-1])
+        _time, member_line = process.stdout.lines[1]
+        member_pid = int(member_line.split()[-1])
 
         os.kill(member_pid, signal.SIGKILL)
 
