@@ -30,7 +30,7 @@ def store(backend):
 def write(store: Store, *keys: bytes) -> None:
     """Put each key in a revision of its own."""
     for key in keys:
-        store.put(key, b"v", 0)
+        store.put(key, b"v", lease=0)
         store.commit()
 
 
@@ -59,8 +59,10 @@ def test_a_key_with_a_long_history_is_compacted_in_batches(store, backend):
     write(store, *[b"k"] * 3500)
     store.schedule_compaction(store.revision)
 
-    # After each batch: the records in the backend, and the old revisions in the index.
-    left = [(records(backend), len(store.index.history[b"k"]) // HISTORY_ITEM_LEN) for _ in compact_steps(store)]
+    left = []
+    for _ in compact_steps(store):
+        old_revisions_in_index = len(store.index.history[b"k"]) // HISTORY_ITEM_LEN
+        left.append((records(backend), old_revisions_in_index))
 
     # Each step deletes `BATCH` records. The index has one fewer, because its history omits the current revision.
     assert left == [(count, count - 1) for count in range(3500 - BATCH, 1, -BATCH)]
@@ -82,8 +84,8 @@ def test_compaction_continues_after_a_restart(store, backend):
         pass
     assert not is_compaction_pending(again)
 
-    # `revisions` takes a first revision and a limit. Revision 2 of a is gone, and revision 3 is kept.
-    assert again.index.revisions(b"a", 0, 9) == store.index.revisions(b"a", 3, 9)
+    # `store` has not removed anything. Of its revisions of a, only those from 3 on are left in `again`.
+    assert again.index.revisions(b"a", since=0, limit=9) == store.index.revisions(b"a", since=3, limit=9)
     assert not is_compaction_pending(restored(copy))
 
 
@@ -111,7 +113,7 @@ def test_a_read_in_progress_delays_the_compaction(store, backend):
         work = compact_steps(store)
         for _ in range(5):
             next(work)
-        assert read(store, b"k", None, 2)
+        assert read(store, start=b"k", end=None, revision=2)
 
     for _ in work:
         pass
@@ -132,7 +134,7 @@ def test_the_finished_compaction_is_stored_and_sealed(store, backend):
     """The compaction records in the backend that it has finished. It is not a log entry, so the backend's applied
     position, which `seal` sets to index 9 and term 1, must stay as it is.
     """
-    backend.seal(9, 1)
+    backend.seal(index=9, term=1)
     write(store, b"k", b"k")
 
     store.schedule_compaction(3)

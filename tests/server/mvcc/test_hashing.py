@@ -24,30 +24,30 @@ def digest(store: Store, revision: int) -> int:
 def test_without_the_compiled_extension_the_hash_is_the_same_and_takes_small_steps(monkeypatch):
     """Pure Python computes a CRC slowly, so a value of 100 KiB, which takes one step in C, is hashed in parts."""
     store = Store(MemoryBackend())
-    store.put(b"a", bytes(range(256)) * 400, 0)
+    store.put(b"a", bytes(range(256)) * 400, lease=0)
     store.commit()
 
-    compiled = digest(store, 2)
-    assert len(list(hash_steps(store, 2))) == 1
+    compiled = digest(store, revision=2)
+    assert len(list(hash_steps(store, revision=2))) == 1
 
     monkeypatch.setattr(google_crc32c, "implementation", "python")
     monkeypatch.setattr(google_crc32c, "extend", google_crc32c.python.extend)
-    assert digest(store, 2) == compiled
+    assert digest(store, revision=2) == compiled
 
     # Six full parts of 16 KiB precede the remainder. Each costs 2 units, plus one for every 32 bytes.
-    assert list(hash_steps(store, 2))[:-1] == [514] * 6
+    assert list(hash_steps(store, revision=2))[:-1] == [514] * 6
 
 
 def test_the_hash_covers_revision_keys_and_records_up_to_the_revision():
     backend = MemoryBackend()
     store = Store(backend)
     for key in (b"a", b"b"):
-        store.put(key, b"1", 0)
+        store.put(key, b"1", lease=0)
     store.commit()
     store.delete([b"a"])
     store.commit()
 
-    up_to_two = digest(store, 2)
+    up_to_two = digest(store, revision=2)
 
     # As in etcd: the CRC of the bucket's name, followed by each stored key and record.
     expected = crc32c(0, b"key")
@@ -55,7 +55,7 @@ def test_the_hash_covers_revision_keys_and_records_up_to_the_revision():
         expected = crc32c(crc32c(expected, stored), record)
 
     # The hash at revision 2 differs, because it leaves out the deletion in revision 3.
-    assert digest(store, 3) == expected != up_to_two
+    assert digest(store, revision=3) == expected != up_to_two
 
 
 def test_a_tombstone_at_the_compact_revision_is_not_hashed():
@@ -65,8 +65,8 @@ def test_a_tombstone_at_the_compact_revision_is_not_hashed():
     one = Store(MemoryBackend())
     two = Store(MemoryBackend())
     for store in (one, two):
-        store.put(b"keep", b"", 0)
-        store.put(b"gone", b"", 0)
+        store.put(b"keep", b"", lease=0)
+        store.put(b"gone", b"", lease=0)
         store.commit()
         store.delete([b"gone"])
         store.commit()
@@ -74,9 +74,9 @@ def test_a_tombstone_at_the_compact_revision_is_not_hashed():
         for _ in compact_steps(store):
             pass
 
-    two.compact_key(b"gone", 4)  # as an older member would have dropped it
-    two.delete_compacted(9)
-    assert digest(one, 3) == digest(two, 3)
+    two.compact_key(b"gone", revision=4)  # as an older member would have dropped it
+    two.delete_compacted(limit=9)
+    assert digest(one, revision=3) == digest(two, revision=3)
 
 
 def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
@@ -87,13 +87,13 @@ def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
     """
     store = Store(MemoryBackend())
     for value in (b"1", b"2"):
-        store.put(b"k", value, 0)
+        store.put(b"k", value, lease=0)
         store.commit()
     store.schedule_compaction(3)
     store.delete([b"k"])
     store.commit()
 
-    unscrubbed = digest(store, 4)
+    before_removal = digest(store, revision=4)
     for _ in compact_steps(store):
         pass
 
@@ -101,14 +101,14 @@ def test_without_live_keys_the_hash_covers_what_the_last_compaction_kept():
     for main in (3, 4):
         for stored, record, _ in store.scan_revision(main):
             expected = crc32c(crc32c(expected, stored), record)
-    assert digest(store, 4) == unscrubbed == expected
+    assert digest(store, revision=4) == before_removal == expected
 
 
 def test_a_compaction_during_hashing_does_not_change_the_hash():
     """Each of 300 keys is written twice, so the compaction would delete records that the hashing has yet to read."""
     store = Store(MemoryBackend())
     for number in range(600):
-        store.put(b"%d" % (number % 300), b"v" * 100, 0)
+        store.put(b"%d" % (number % 300), b"v" * 100, lease=0)
         store.commit()
     whole = digest(store, store.revision)
 
@@ -129,7 +129,7 @@ def test_a_compaction_during_hashing_does_not_change_the_hash():
 def test_hashing_a_large_store_takes_several_steps():
     store = Store(MemoryBackend())
     for number in range(1200):
-        store.put(b"%d" % number, b"v" * 100, 0)
+        store.put(b"%d" % number, b"v" * 100, lease=0)
         store.commit()
     whole = digest(store, store.revision)
 
@@ -139,7 +139,7 @@ def test_hashing_a_large_store_takes_several_steps():
     # A write during the hashing does not change the result.
     work = hash_steps(store, store.revision)
     next(work)
-    store.put(b"later", b"v", 0)
+    store.put(b"later", b"v", lease=0)
     store.commit()
 
     assert finish(work) == whole

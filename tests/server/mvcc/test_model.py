@@ -105,7 +105,8 @@ class Pair:
         """After compaction, the backend contains what reads can still see, and tombstones at the compact revision."""
         mark = self.reference.compacted
         stored = sum(
-            len(self.store.index.revisions(key, 0, 10**9)) for key in self.store.index.select_with_deleted(b"", None)
+            len(self.store.index.revisions(key, since=0, limit=10**9))
+            for key in self.store.index.select_with_deleted(b"", None)
         )
 
         above = [one for one in self.reference.log if one.main > mark]

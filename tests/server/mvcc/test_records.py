@@ -44,7 +44,7 @@ def test_a_record_is_the_protobuf_encoding(kv):
     message = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease)
 
     # The revisions and the version of a stored record are never 0.
-    encoded = encode_record(key, create or 1, mod or 1, version or 1, value, lease)
+    encoded = encode_record(key, create=create or 1, mod=mod or 1, version=version or 1, value=value, lease=lease)
     message.create_revision = create or 1
     message.mod_revision = mod or 1
     message.version = version or 1
@@ -79,11 +79,13 @@ def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
         record = encode_tombstones([key])[0]
         expected = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=mod))
     else:
-        record = encode_record(key, 1, mod, 1, value, lease)
+        record = encode_record(key, create=1, mod=mod, version=1, value=value, lease=lease)
         expected = Event(kv=KeyValue.FromString(record))
 
-    old = None if previous is None else encode_record(previous[0], 1, 1, 1, previous[4], previous[5])
-    if old is not None:
+    old = None
+    if previous is not None:
+        old_key, _, _, _, old_value, old_lease = previous
+        old = encode_record(old_key, create=1, mod=1, version=1, value=old_value, lease=old_lease)
         expected.prev_kv.MergeFromString(old)
     assert encode_event(record, mod, deleted, old) == WatchResponse(events=[expected]).SerializeToString()
 
@@ -91,7 +93,9 @@ def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
 @given(st.integers(-(2**63), 2**64 - 1))
 def test_varints_read_back(number):
     """A negative number is encoded as in protobuf, and so is read back as its unsigned 64-bit equivalent."""
-    assert read_varint(varint(number), 0)[0] == number & (2**64 - 1)
+    decoded, _ = read_varint(varint(number), 0)
+
+    assert decoded == number & (2**64 - 1)
 
 
 @pytest.mark.parametrize("pair", [(2, 0), (2, 1), (3, 0), (255, 3), (256, 0), (2**40, 2**20)])
@@ -108,9 +112,8 @@ def test_revision_keys_sort_as_revisions(pair):
 
 
 def test_the_first_record_of_a_key_is_a_creation():
-    # The three numbers are the create revision, the mod revision and the version.
-    assert is_creation(encode_record(b"k", 5, 5, 1, b"", 0))
-    assert not is_creation(encode_record(b"k", 5, 6, 2, b"", 0))
+    assert is_creation(encode_record(b"k", create=5, mod=5, version=1, value=b"", lease=0))
+    assert not is_creation(encode_record(b"k", create=5, mod=6, version=2, value=b"", lease=0))
 
 
 def test_the_empty_record_of_a_revision_bump_has_no_key():
@@ -123,4 +126,6 @@ def test_consecutive_tombstone_keys():
 
     The positions cross 65,536, where they need a third byte. The suffix "t" marks a tombstone.
     """
-    assert tombstone_keys(7, 65_000, 600) == [revision_key(7, sub) + b"t" for sub in range(65_000, 65_600)]
+    assert tombstone_keys(main=7, sub=65_000, count=600) == [
+        revision_key(7, sub) + b"t" for sub in range(65_000, 65_600)
+    ]

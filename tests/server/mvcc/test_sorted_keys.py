@@ -26,7 +26,9 @@ def test_sorted_keys_behave_like_a_set(page_keys: int, monkeypatch: pytest.Monke
     for _ in range(1000):
         # Remove or add a random run of keys, in one call or one by one.
         density = rng.choice((0.2, 1))
-        chosen = {key for key in KEYS[rng.randrange(-20, 120) :][: rng.randrange(120)] if rng.random() < density}
+        first = rng.randrange(-20, 120)
+        length = rng.randrange(120)
+        chosen = {key for key in KEYS[first:][:length] if rng.random() < density}
         if rng.random() < 0.5:
             old = sorted(chosen & model)
             if rng.random() < 0.5:

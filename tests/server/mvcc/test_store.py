@@ -43,7 +43,10 @@ def test_the_keys_on_disk_are_etcds(store, backend):
 
     # A key is the revision (8 bytes), "_", the position within the revision (8 bytes), and "t" for a deletion.
     assert [(key.hex(), value) for key, value in backend.scan(Bucket.KEY)] == [
-        ("0000000000000002" + "5f" + "0000000000000000", encode_record(b"k", 2, 2, 1, b"v", 0)),
+        (
+            "0000000000000002" + "5f" + "0000000000000000",
+            encode_record(b"k", create=2, mod=2, version=1, value=b"v", lease=0),
+        ),
         ("0000000000000003" + "5f" + "0000000000000000" + "74", encode_tombstones([b"k"])[0]),
     ]
 
@@ -58,8 +61,8 @@ def test_the_revision_does_not_go_back_over_compacted_tombstones(store, backend)
     # Compact, and delete every record that is left.
     store.schedule_compaction(5)
     for key in (b"k", b"l"):
-        store.compact_key(key, 5)
-    store.delete_compacted(99)
+        store.compact_key(key, revision=5)
+    store.delete_compacted(limit=99)
     for stored, _ in list(backend.scan(Bucket.KEY)):
         backend.delete(Bucket.KEY, stored)
 
@@ -83,7 +86,7 @@ def test_a_restored_store_knows_leases_of_live_keys(store, backend):
 def test_an_empty_record_only_raises_the_revision(store, backend):
     """Restoring a snapshot with `--bump-revision` stores such a record. It must not be loaded as a key."""
     put(store, b"k")
-    backend.put(Bucket.KEY, revision_key(1_000_000, 0), b"")
+    backend.put(Bucket.KEY, revision_key(main=1_000_000, sub=0), b"")
     again = restored(backend)
     assert again.revision == 1_000_000
     assert again.index.select_with_deleted(b"", None) == [b"k"]
@@ -93,6 +96,6 @@ def test_an_empty_record_only_raises_the_revision(store, backend):
 def test_a_missing_record_breaks_an_invariant(store, backend):
     """The record is deleted from the backend while the index still points to it. The key must not just look absent."""
     put(store, b"k")
-    backend.delete(Bucket.KEY, revision_key(2, 0))
+    backend.delete(Bucket.KEY, revision_key(main=2, sub=0))
     with pytest.raises(InvariantBroken):
         store.get(b"k")
