@@ -16,8 +16,8 @@ class LogMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.storage = MemoryStorage(ConfState((1,)))
-        self.log = Log(self.storage, 1 << 20)
+        self.storage = MemoryStorage(ConfState(voters=(1,)))
+        self.log = Log(self.storage, max_committed_size=1 << 20)
         self.terms: dict[int, int] = {0: 0}  # of all known indexes, including the one before the first entry
         self.term = 1
         self.writing: tuple[SnapshotMetadata | None, list[Entry]] | None = None
@@ -71,7 +71,7 @@ class LogMachine(RuleBasedStateMachine):
     def restore(self, ahead: int) -> None:
         self.term += 1
         index = self.last + ahead
-        self.log.restore(SnapshotMetadata(index, self.term, ConfState((1,))))
+        self.log.restore(SnapshotMetadata(index=index, term=self.term, conf=ConfState(voters=(1,))))
         self.terms = {index: self.term}
 
     @rule(count=st.integers(1, 3))
@@ -132,14 +132,15 @@ def test_a_range_is_limited_by_size(sizes: list[int], max_size: int):
     """
     entries = [Entry(1, index, NORMAL, b"x" * size) for index, size in enumerate(sizes, 1)]
 
-    cuts = []
+    results = []
     for stable in range(len(sizes) + 1):
         storage = MemoryStorage()
         storage.append(entries[:stable])
-        log = Log(storage, 1)
+        log = Log(storage, max_committed_size=1)
         log.append(entries[stable:])
-        cuts.append([entry.index for entry in log.entries(1, len(sizes) + 1, max_size)])
+        results.append([entry.index for entry in log.entries(1, len(sizes) + 1, max_size)])
 
-    fitting = [n for n in range(len(sizes) + 1) if sum(sizes[:n]) <= max_size]
-    expected = list(range(1, max(fitting[-1], min(1, len(sizes))) + 1))
-    assert cuts == [expected] * len(cuts)
+    fitting = max(count for count in range(len(sizes) + 1) if sum(sizes[:count]) <= max_size)
+    returned = max(fitting, 1) if sizes else 0
+    expected = list(range(1, returned + 1))
+    assert results == [expected] * len(results)

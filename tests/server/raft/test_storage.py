@@ -15,7 +15,7 @@ from coord.server.raft.consensus import NORMAL, ConfState, Entry, SnapshotMetada
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotOutOfDate, Unavailable, limit_size
 from coord.server.runtime.invariant import InvariantBroken
 
-CONF = ConfState((1, 2, 3))
+CONF = ConfState(voters=(1, 2, 3))
 
 
 def entries(first: int, *terms: int) -> list[Entry]:
@@ -29,7 +29,10 @@ def log(*terms: int) -> MemoryStorage:
 
 
 def terms(storage: MemoryStorage) -> list[int]:
-    return [entry.term for entry in storage.entries(storage.first_index(), storage.last_index() + 1, 1 << 30)]
+    return [
+        entry.term
+        for entry in storage.entries(low=storage.first_index(), high=storage.last_index() + 1, max_size=1 << 30)
+    ]
 
 
 def test_a_gap_is_an_error():
@@ -74,10 +77,10 @@ def test_compacted_and_missing_entries():
     with pytest.raises(Unavailable):
         storage.term(5)
     with pytest.raises(Compacted):
-        storage.entries(2, 4, 100)
+        storage.entries(low=2, high=4, max_size=100)
     with pytest.raises(Unavailable):
-        storage.entries(3, 6, 100)
-    assert [entry.index for entry in storage.entries(3, 5, 100)] == [3, 4]
+        storage.entries(low=3, high=6, max_size=100)
+    assert [entry.index for entry in storage.entries(low=3, high=5, max_size=100)] == [3, 4]
 
 
 def test_entries_that_were_compacted_meanwhile_are_skipped():
@@ -86,7 +89,7 @@ def test_entries_that_were_compacted_meanwhile_are_skipped():
 
     # Of the entries 2 to 4, only the last is not compacted.
     storage.append(entries(2, 1, 1, 1))
-    assert [entry.index for entry in storage.entries(4, 5, 100)] == [4]
+    assert [entry.index for entry in storage.entries(low=4, high=5, max_size=100)] == [4]
 
     # Entry 2 alone is ignored. It must not truncate the log, as an append at an earlier index otherwise does.
     storage.append(entries(2, 1))
@@ -96,18 +99,18 @@ def test_entries_that_were_compacted_meanwhile_are_skipped():
 def test_an_older_snapshot_is_refused():
     """With a snapshot at index 2, another at that index can neither be created nor installed."""
     storage = log(1, 2)
-    other = ConfState((1,))
-    assert storage.create_snapshot(2, other) == SnapshotMetadata(2, 2, other) == storage.snapshot()
+    other = ConfState(voters=(1,))
+    assert storage.create_snapshot(2, other) == SnapshotMetadata(index=2, term=2, conf=other) == storage.snapshot()
 
     # Creating a snapshot removes no entries.
     assert storage.first_index() == 1
     with pytest.raises(SnapshotOutOfDate):
         storage.create_snapshot(2, CONF)
     with pytest.raises(SnapshotOutOfDate):
-        storage.install(SnapshotMetadata(2, 2, CONF))
+        storage.install(SnapshotMetadata(index=2, term=2, conf=CONF))
 
     # A newer snapshot, at index 9 and term 4, is accepted and replaces the whole log.
-    storage.install(SnapshotMetadata(9, 4, CONF))
+    storage.install(SnapshotMetadata(index=9, term=4, conf=CONF))
     assert storage.first_index() == 10
     assert storage.last_index() == 9
     assert storage.term(9) == 4
@@ -139,13 +142,13 @@ def test_compaction_index():
                 storage.compact(draw.randint(storage.first_index(), last))
 
         size = draw.randrange(60)
-        behind = storage.compaction_index(last, size)
-        kept = (
-            [len(entry.data) for entry in storage.entries(storage.first_index(), last + 1, 1 << 30)]
-            if last >= storage.first_index()
-            else []
-        )
+        compact_at = storage.compaction_index(last, size)
 
         # The expected index drops as few entries as possible to get within `size`.
-        sizes = [sum(kept[dropped:]) for dropped in range(len(kept) + 1)]
-        assert behind == storage.first_index() - 1 + next(dropped for dropped, left in enumerate(sizes) if left <= size)
+        first = storage.first_index()
+        remaining = storage.entries(low=first, high=last + 1, max_size=1 << 30) if first <= last else []
+        sizes = [len(entry.data) for entry in remaining]
+        dropped = 0
+        while sum(sizes[dropped:]) > size:
+            dropped += 1
+        assert compact_at == first - 1 + dropped

@@ -1,6 +1,13 @@
 """Elections and terms.
 
-Members are n1, n2, …; a log is written as the terms of its entries from index 1 on.
+`Member()` is n1 of the voters n1, n2 and n3, without pre-vote and check-quorum. A log is written as the terms of its
+entries, and `entries(3, 1, 1)` is two entries of term 1 from index 3 on. A new leader appends an empty entry.
+`receive`, `ack` and `tick` give the member an input, write and apply the resulting batches of work (each a `Ready`),
+and return the messages that it sends. `step` only gives the input. `take_ready` begins a write, and `finish_ready`
+completes it. Unless `randrange` is given, the election timeout is exactly `ELECTION_TICKS`.
+
+A `Group` connects members, and `group[1]` is n1. Its `campaign`, `propose` and `tick` act on one member, and then
+deliver messages until none is left, as `settle` does.
 """
 
 from __future__ import annotations
@@ -68,6 +75,7 @@ def test_a_message_of_an_earlier_term_is_ignored():
 
 
 def test_a_leader_sends_heartbeats():
+    """One tick sends a heartbeat to each follower, without entries or a position in the log."""
     member = Member().win_election()
     heartbeats = of_kind(Kind.HEARTBEAT, member.tick())
     assert [(m.to, m.index, m.log_term, m.entries) for m in heartbeats] == [(2, 0, 0, []), (3, 0, 0, [])]
@@ -77,6 +85,7 @@ def test_a_leader_sends_heartbeats():
 def test_a_member_without_a_leader_campaigns(role):
     member = in_role(role, log=[1], randrange=lambda n: n - 1)
     before = member.term
+    # This `randrange` chooses the longest timeout.
     votes = of_kind(Kind.VOTE, member.tick(2 * ELECTION_TICKS - 1))
 
     assert member.role == CANDIDATE
@@ -101,12 +110,14 @@ def test_a_member_without_a_leader_campaigns(role):
     ],
 )
 def test_a_majority_decides_an_election(size, granted, rejected, role):
+    """n1 campaigns among `size` voters. Besides its own vote, it gets this many grants and rejections."""
     member = Member(voters=range(1, size + 1))
     member.node.campaign()
     member.process_ready()
 
-    for voter in range(2, 2 + granted + rejected):
-        member.receive(Kind.VOTE_RESP, sender=voter, reject=voter >= 2 + granted)
+    rejections = [False] * granted + [True] * rejected
+    for voter, reject in enumerate(rejections, start=2):
+        member.receive(Kind.VOTE_RESP, sender=voter, reject=reject)
     assert member.role == role
     assert member.term == 1
 
@@ -115,6 +126,7 @@ def test_a_majority_decides_an_election(size, granted, rejected, role):
     ("voted", "asks", "granted"), [(0, 2, True), (0, 3, True), (2, 2, True), (3, 3, True), (2, 3, False), (3, 2, False)]
 )
 def test_one_vote_per_term(voted, asks, granted):
+    """`voted` is whom n1 has voted for in term 1, or 0 for nobody. `asks` is the member that now requests its vote."""
     member = Member(term=1, vote=voted)
     (response,) = member.receive(Kind.VOTE, sender=asks, term=1)
     assert response.kind == Kind.VOTE_RESP
@@ -126,6 +138,7 @@ def test_one_vote_per_term(voted, asks, granted):
 
 @pytest.mark.parametrize("later", [0, 1])
 def test_a_candidate_follows_the_winner(later):
+    """The candidate of term 1 gets an append from a leader of the same term, or of the next."""
     member = in_role(CANDIDATE)
     member.receive(Kind.APP, sender=2, term=1 + later)
     assert member.role == FOLLOWER
@@ -135,6 +148,7 @@ def test_a_candidate_follows_the_winner(later):
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
 def test_election_timeouts_are_random(role):
+    """The timeout is drawn anew for each term. In 499 terms, every value from 10 to 19 ticks occurs, and no other."""
     member = Member(randrange=random.Random(1).randrange)
     seen = set()
 
@@ -150,8 +164,9 @@ def test_election_timeouts_are_random(role):
 
 @pytest.mark.parametrize("role", [FOLLOWER, CANDIDATE])
 def test_simultaneous_campaigns_are_rare(role):
+    """Five members draw their timeouts in 1000 terms. In at most 30% of them, several may share the shortest."""
     draw = random.Random(2).randrange
-    members = [Member(member, range(1, 6), randrange=draw) for member in range(1, 6)]
+    members = [Member(member, voters=range(1, 6), randrange=draw) for member in range(1, 6)]
     together = 0
 
     for term in range(1, 1001):
@@ -181,6 +196,9 @@ def test_simultaneous_campaigns_are_rare(role):
     ],
 )
 def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
+    """The voter has `log`, and the candidate's last entry has `term` and `index`. The term decides first, then the
+    index.
+    """
     member = Member(log=log)
     (response,) = member.receive(Kind.VOTE, sender=2, term=3, log_term=term, index=index)
     assert response.reject is not granted
@@ -191,16 +209,21 @@ def test_only_an_up_to_date_log_gets_a_vote(log, term, index, granted):
 @pytest.mark.parametrize("index", range(4))
 @pytest.mark.parametrize("voted", [0, 2, 3])
 def test_votes_compare_logs(kind, term, index, voted):
-    """The voter's log is [2, 2]. It may have voted for the sender n2 or for n3."""
+    """The voter's log is [2, 2], and the last entry of the candidate n2 has `term` and `index`.
+
+    The voter has `voted` for nobody (0), for n2 or for n3.
+    """
     member = Member(log=[2, 2], term=3, vote=voted)
 
     (response,) = member.receive(kind, sender=2, term=3, log_term=term, index=index)
-    better = term == 3 or (term == 2 and index >= 2)
-    assert response.reject is not (better and voted != 3)
+    up_to_date = term == 3 or (term == 2 and index >= 2)
+    granted = up_to_date and voted != 3
+    assert response.reject is not granted
 
 
 @pytest.mark.parametrize("log", [[1], [1, 2]])
 def test_a_vote_request_contains_the_last_entry(log):
+    """n1 receives `log` from a leader, and then times out. It asks for the next term, with its last index and term."""
     member = Member()
     member.receive(Kind.APP, sender=2, term=log[-1], entries=entries(1, *log))
     votes = of_kind(Kind.VOTE, member.tick(2 * ELECTION_TICKS - 1))
@@ -214,6 +237,7 @@ def test_a_vote_request_contains_the_last_entry(log):
     ("size", "silent", "wins"), [(3, 0, True), (3, 1, True), (3, 2, False), (4, 2, False), (5, 2, True)]
 )
 def test_an_election_needs_responses_from_a_majority(size, silent, wins, pre_vote):
+    """`silent` of the `size` members are cut off. A pre-vote that fails does not raise the term."""
     group = Group.of(size, pre_vote=pre_vote)
     for member in range(2, 2 + silent):
         group.isolate(member)
@@ -238,14 +262,14 @@ def test_newer_uncommitted_entries_are_replaced(pre_vote):
     """n3 led term 2 with the votes of n4 and n5, and replicated its entry to no other member."""
     ids = range(1, 6)
     group = Group(
-        Member(1, ids, [1], pre_vote=pre_vote),
-        Member(2, ids, [1], pre_vote=pre_vote),
-        Member(3, ids, [2], vote=3, pre_vote=pre_vote),
+        Member(1, voters=ids, log=[1], pre_vote=pre_vote),
+        Member(2, voters=ids, log=[1], pre_vote=pre_vote),
+        Member(3, voters=ids, log=[2], vote=3, pre_vote=pre_vote),
         Member(4, ids, term=2, vote=3, pre_vote=pre_vote),
         Member(5, ids, term=2, vote=3, pre_vote=pre_vote),
     )
 
-    # The first campaign only brings n1 to term 2, in which the others have already voted.
+    # The first campaign only brings n1 to term 2, in which n3, n4 and n5 have already voted.
     group.campaign(1)
     assert group[1].role == FOLLOWER
     assert group[1].term == 2
@@ -260,12 +284,17 @@ def test_newer_uncommitted_entries_are_replaced(pre_vote):
 @pytest.mark.parametrize("kind", [Kind.VOTE, Kind.PRE_VOTE])
 @pytest.mark.parametrize("good", [False, True])
 def test_votes_do_not_depend_on_the_role(role, kind, good):
+    """n3 asks for a vote in the next term, with a log that is up to date (`good`) or not.
+
+    A real request makes the member a follower in that term, even if it rejects it. A pre-vote changes nothing.
+    """
     member = in_role(role, log=[1])
     before = (member.role, member.term, member.core.vote, member.node.leader)
-    term = member.term + 1
+    old_term = member.term
+    term = old_term + 1
 
     response = member.receive(kind, sender=3, term=term, log_term=9 if good else 0, index=9)[0]
-    assert response.term == (term if good or kind is Kind.VOTE else before[1])
+    assert response.term == (term if good or kind is Kind.VOTE else old_term)
     assert response.reject == (not good)
     if kind is Kind.PRE_VOTE:
         assert (member.role, member.term, member.core.vote, member.node.leader) == before
@@ -291,6 +320,7 @@ def compete_for_leadership(pre_vote):
 
 
 def test_a_candidate_with_a_stale_log_deposes_the_leader_but_loses():
+    """n3 lacks the entry of the leader n1, and campaigns. Its later term ends n1's, but nobody votes for it."""
     group = compete_for_leadership(pre_vote=False)
     assert group.roles() == [FOLLOWER] * 3
     assert group.terms() == [2] * 3
@@ -298,12 +328,14 @@ def test_a_candidate_with_a_stale_log_deposes_the_leader_but_loses():
 
 
 def test_a_pre_candidate_with_a_stale_log_does_not_depose_the_leader():
+    """n3 lacks the entry of the leader n1, and campaigns. Its pre-vote fails, so no term changes."""
     group = compete_for_leadership(pre_vote=True)
     assert group.roles() == [LEADER, FOLLOWER, FOLLOWER]
     assert group.terms() == [1] * 3
 
 
 def test_a_candidate_concedes():
+    """n1 campaigns while it is cut off, and n3 wins the same term. Reconnected, n1 follows n3 and gets its log."""
     group = Group.of(3)
 
     group.isolate(1)
@@ -313,8 +345,8 @@ def test_a_candidate_concedes():
     assert group[3].role == LEADER
 
     group.heal()
-    group.tick(3)
-    group.propose(3)
+    group.tick(member=3)
+    group.propose(member=3)
 
     assert group[1].role == FOLLOWER
     assert group[1].term == 1
@@ -339,7 +371,7 @@ def test_delayed_messages_of_former_leaders_are_ignored():
 
     # An append from n2's term arrives after n1 was elected again.
     group[1].receive(Kind.APP, sender=2, term=2, index=2, log_term=2, entries=entries(3, 2))
-    group.propose(1)
+    group.propose(member=1)
     assert group.logs() == [[1, 2, 3, 3]] * 3
 
 
@@ -374,6 +406,7 @@ def test_a_member_with_a_leader_ignores_pre_votes():
 
 
 def test_a_late_own_vote_does_not_count():
+    """A candidate counts its own vote once that is on disk. By then, this one has become a follower."""
     member = Member()
     member.node.campaign()
     writing = member.take_ready()
@@ -412,28 +445,32 @@ def test_a_candidate_catches_up_with_the_winner(kind):
     # n3 misses the election and an entry, and campaigns in the same term.
     group.isolate(3)
     group.campaign(1)
-    group.propose(1)
+    group.propose(member=1)
     group.campaign(3)
     group.heal()
 
     assert group[3].role == CANDIDATE
     assert group[3].term == 1
 
+    # The first message to reach n3 is a heartbeat or an append. Appends to it are paused, because it has not responded.
     if kind is Kind.HEARTBEAT:
-        group.tick(1)
+        group.tick(member=1)
     else:
         group[1].progress(3).paused = False
-        group.propose(1)
-    group.tick(1)
+        group.propose(member=1)
+    group.tick(member=1)
 
     assert group[3].role == FOLLOWER
     assert group[3].terms == group[1].terms
 
 
 def test_no_campaign_before_a_change_is_applied():
-    """With one entry per Ready, the search for the change takes several steps."""
+    """Entry 2 adds a voter. Until it is applied, votes would be counted against the old membership."""
     member = Member(max_committed_size=1)
-    log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 4)).encode())]
+    log = [
+        *entries(1, 1, data=b"x"),
+        Entry(term=1, index=2, kind=CONF_CHANGE, data=change((ChangeKind.ADD_VOTER, 4)).encode()),
+    ]
     member.receive(Kind.APP, sender=2, term=1, entries=log)
 
     # The change is committed but not applied: neither a timeout nor a transfer starts an election.
@@ -474,6 +511,7 @@ def test_a_leader_does_not_campaign(pre_vote):
     [((1,), (), True), ((1, 2, 3), (), True), ((), (), False), ((2, 3), (), False), ((2, 3), (1,), False)],
 )
 def test_only_a_voter_campaigns(voters, learners, promotable):
+    """`promotable` says whether n1 may campaign. If not, it is still a follower after three election timeouts."""
     member = Member(voters=voters, learners=learners)
     member.tick(3 * ELECTION_TICKS)
     assert member.core.promotable is promotable
@@ -496,6 +534,7 @@ def test_a_learner_does_not_campaign():
 
 
 def test_a_learner_votes():
+    """A learner may have been promoted without knowing it, so it grants its vote and stores it."""
     member = Member(2, voters=(1,), learners=(2,))
     (response,) = member.receive(Kind.VOTE, sender=1, term=2)
     assert response.reject is False
@@ -504,7 +543,7 @@ def test_a_learner_votes():
 
 
 def test_a_learner_votes_before_it_knows_of_its_promotion():
-    group = Group(*(Member(n, (1, 2), learners=(3,)) for n in (1, 2, 3)))
+    group = Group(*(Member(n, voters=(1, 2), learners=(3,)) for n in (1, 2, 3)))
     group.campaign(1)
 
     # n3 is promoted while it is cut off.
@@ -533,6 +572,7 @@ def test_impossible_changes_of_role_are_refused(role, become):
 
 
 def test_state_after_each_change_of_role():
+    """n1 goes from term 3 through all roles. Only a real campaign raises the term, and the leader appends one entry."""
     core = Member(term=3).core
     roles.become_pre_candidate(core)
     assert core.term == 3

@@ -4,6 +4,15 @@ Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (Exte
 Tests say where this core follows etcd instead. The other rules are in `test_elections.py` (sections 5.1, 5.2 and
 5.4.1), and in `test_replication.py` and `test_conflicts.py` (5.3 and 5.4.2).
 `tests/simulation/raft` checks the safety properties of figure 3.
+
+`Member()` is n1 of the voters n1, n2 and n3, without pre-vote and check-quorum. A log is written as the terms of its
+entries, and `entries(3, 1, 1)` is two entries of term 1 from index 3 on. A new leader appends an empty entry.
+`receive`, `ack` and `tick` give the member an input, write and apply the resulting batches of work (each a `Ready`),
+and return the messages that it sends. `step` only gives the input. `take_ready` begins a write, and `finish_ready`
+completes it.
+
+A `Group` connects members, and `group[1]` is n1. Its `campaign`, `propose` and `tick` act on one member, and then
+deliver messages until none is left, as `settle` does.
 """
 
 from __future__ import annotations
@@ -41,7 +50,7 @@ def test_5_1_the_current_term_never_goes_back():
 
 
 def test_5_1_a_request_of_an_old_term_is_rejected():
-    """Without pre-vote and check-quorum there is no response. With them the sender learns of the new term."""
+    """Without pre-vote and check-quorum there is no response. With check-quorum, the sender learns of the new term."""
     assert Member().follow(leader=2, term=5).receive(Kind.APP, sender=3, term=4, entries=entries(1, 4)) == []
     (response,) = Member(check_quorum=True).follow(leader=2, term=5).receive(Kind.APP, sender=3, term=4)
     assert response.kind == Kind.APP_RESP
@@ -52,6 +61,7 @@ def test_5_1_a_request_of_an_old_term_is_rejected():
 
 
 def test_5_2_a_follower_stays_one_while_it_hears_a_leader_or_candidate():
+    """One tick before each timeout, the member gets a heartbeat or grants a vote. Both restart its timer."""
     member = Member()
     for term in range(1, 5):
         member.tick(ELECTION_TICKS - 1)
@@ -64,6 +74,7 @@ def test_5_2_a_follower_stays_one_while_it_hears_a_leader_or_candidate():
 
 
 def test_5_2_votes_of_a_majority_for_the_same_term_win():
+    """After two timeouts, n1 campaigns for term 2. It needs two of the four other votes."""
     member = Member(voters=range(1, 6))
     member.tick(2 * ELECTION_TICKS)
     assert member.term == 2
@@ -91,10 +102,10 @@ def test_5_1_5_2_a_split_vote_ends_a_term_without_a_leader_and_begins_another():
     group.deliver([m for m in sent if (m.sender, m.to) not in ((1, 3), (2, 4))])
     group.settle()
 
-    assert (LEADER in group.roles()) is False
+    assert LEADER not in group.roles()
     assert group.terms() == [1] * 4
 
-    group.tick(2, count=ELECTION_TICKS)
+    group.tick(member=2, count=ELECTION_TICKS)
     assert group[2].role == LEADER
     assert group[2].term == 2
 
@@ -111,11 +122,12 @@ def test_5_3_the_leader_appends_then_replicates_in_parallel():
 
 
 def test_5_3_the_commit_index_travels_with_later_messages():
+    """The appends that announce the commit of entry 2 are dropped."""
     group = group_with_leader()
     group.should_drop = lambda m: m.kind is Kind.APP and m.commit > 1
-    group.propose(1, b"x")
+    group.propose(member=1, data=b"x")
     assert group[2].commit == 1
-    group.tick(1)
+    group.tick(member=1)
     assert group[2].commit == 2, "the heartbeat must carry the commit index"
 
 
@@ -136,6 +148,7 @@ def test_5_4_2_figure_8():
     assert group[1].term == 4
     assert group[1].terms == [1, 2, 4]
 
+    # n1 is told that n2 and n3 have entry 2, of term 2. (c) and (d) are the steps in the figure.
     group[1].receive(Kind.APP_RESP, sender=2, index=2)
     group[1].receive(Kind.APP_RESP, sender=3, index=2)
     assert group[1].commit == 0, "(c): [1,2] is on three of five"
@@ -159,7 +172,9 @@ def test_5_5_requests_can_be_repeated():
 
     first = member.receive(Kind.APP, sender=2, term=2, **batch)
     member.receive(Kind.APP, sender=2, term=2, index=3, log_term=2, entries=entries(4, 2))
-    assert member.receive(Kind.APP, sender=2, term=2, **batch) == first
+    repeated = member.receive(Kind.APP, sender=2, term=2, **batch)
+
+    assert repeated == first
     assert member.terms == [1, 2, 2, 2]
 
 

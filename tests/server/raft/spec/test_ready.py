@@ -1,4 +1,14 @@
-"""The contents of a Ready."""
+"""The contents of a `Ready`: what a member must write, send and apply, and in which order.
+
+The hard state is the term, the vote and the commit index. The soft state is the leader and the role. Each is None in a
+`Ready` if it has not changed.
+
+`Member()` is n1 of the voters n1, n2 and n3, without pre-vote and check-quorum. A log is written as the terms of its
+entries, and `entries(3, 1, 1)` is two entries of term 1 from index 3 on. A new leader appends an empty entry.
+`receive`, `ack` and `tick` give the member an input, write and apply the resulting batches of work (each a `Ready`),
+and return the messages that it sends. `step` only gives the input. `take_ready` begins a write, and `finish_ready`
+completes it.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +27,10 @@ from tests.server.raft.spec.group import FOLLOWER, Member, entries, stored
     [("entries", True), ("term", True), ("vote", True), ("commit", False), ("leader", False), ("message", False)],
 )
 def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
+    """Each case sends the member a message that changes `what`, or that only needs a response ("message").
+
+    The two vote requests without an index have an empty log, and are rejected.
+    """
     member = Member(log=[1, 1], term=1)
 
     if what == "entries":
@@ -35,19 +49,20 @@ def test_only_entries_term_and_vote_need_a_sync(what, must_sync):
 
     ready = member.take_ready()
     assert ready.must_sync is must_sync
-    assert ready.soft_state == (SoftState(2, FOLLOWER) if what in ("entries", "leader") else None)
+    assert ready.soft_state == (SoftState(leader=2, role=FOLLOWER) if what in ("entries", "leader") else None)
     assert (ready.hard_state is not None) is (what in ("term", "vote", "commit"))
 
 
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_a_restart_hands_out_committed_entries(snapshot):
+    """The log ends at 4 and is committed up to 3. Entries after any snapshot are applied, and none written."""
     if snapshot:
         storage = MemoryStorage()
-        storage.install(SnapshotMetadata(2, 1, ConfState((1, 2, 3))))
+        storage.install(SnapshotMetadata(index=2, term=1, conf=ConfState(voters=(1, 2, 3))))
         storage.append(entries(3, 1, 1))
-        storage.set_hard_state(HardState(1, 0, 3))
+        storage.set_hard_state(HardState(term=1, vote=0, commit=3))
     else:
-        storage = stored(ConfState((1, 2, 3)), [1, 1, 1, 1], commit=3)
+        storage = stored(ConfState(voters=(1, 2, 3)), log=[1, 1, 1, 1], commit=3)
 
     member = Member(storage=storage)
     ready = member.take_ready()
@@ -68,11 +83,14 @@ def test_a_restart_continues_after_the_applied_entries():
     assert member.commit == 3
     assert member.core.log.applied == 3
     assert member.take_ready().committed == []
+
+    # The log ends at 4, so entry 5 cannot have been applied.
     with pytest.raises(InvariantBroken):
         member.start(applied=5)
 
 
 def test_entries_are_replaced_while_they_are_written():
+    """n3 replaces both entries during their write. Finishing that write must not mark the new ones as stored."""
     member = Member().follow(leader=2, term=2)
     member.step(Kind.APP, sender=2, term=2, entries=entries(1, 2, 2))
     writing = member.take_ready()
@@ -84,6 +102,7 @@ def test_entries_are_replaced_while_they_are_written():
 
 
 def test_one_ready_at_a_time():
+    """`advance` ends a Ready. Taking another before that is refused, and so is advancing twice."""
     member = Member()
     member.node.campaign()
     member.take_ready()
@@ -111,6 +130,7 @@ def test_some_messages_are_sent_after_the_sync():
 
 
 def test_a_slow_disk_does_not_delay_heartbeats():
+    """`take_messages` returns the messages that need not wait for the disk, even while a Ready is being written."""
     member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
@@ -134,6 +154,7 @@ def test_a_slow_disk_does_not_delay_heartbeats():
 
 
 def test_an_idle_member_has_no_ready():
+    """Both followers have the whole log, so a round of heartbeats leaves nothing to do."""
     member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
@@ -170,5 +191,6 @@ def test_committed_entries_are_handed_out_after_the_sync():
     ],
 )
 def test_invalid_settings(wrong):
+    """Each setting is out of range, or conflicts with the default of another."""
     with pytest.raises(ValueError, match=r"\w"):
         Settings(**({"id": 1, "randrange": lambda _: 0} | wrong))

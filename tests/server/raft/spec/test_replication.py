@@ -1,4 +1,17 @@
-"""Replication and commit."""
+"""Replication and commit.
+
+`Member()` is n1 of the voters n1, n2 and n3, without pre-vote and check-quorum. A log is written as the terms of its
+entries, and `entries(3, 1, 1)` is two entries of term 1 from index 3 on. A new leader appends an empty entry.
+`receive`, `ack` and `tick` give the member an input, write and apply the resulting batches of work (each a `Ready`),
+and return the messages that it sends. `step` only gives the input. `take_ready` begins a write, and `finish_ready`
+completes it.
+
+An append (APP) names the entry before its own by `index` and `log_term`, and a follower accepts it only if it has that
+entry. `log_of(1, 2)` is a bare log with entries of these terms.
+
+A `Group` connects members, and `group[1]` is n1. Its `campaign`, `propose` and `tick` act on one member, and then
+deliver messages until none is left, as `settle` does.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +28,7 @@ from tests.server.raft.spec.group import CANDIDATE, LEADER, Group, Member, entri
 def log_of(*terms, committed=0, stable=True):
     """Create a log. Unless `stable`, none of it is on disk."""
     storage = stored(ConfState(), terms if stable else ())
-    log = Log(storage, 1 << 20)
+    log = Log(storage, max_committed_size=1 << 20)
     if not stable and terms:
         log.append(entries(1, *terms))
     log.commit_to(committed)
@@ -27,18 +40,20 @@ def terms_of(log):
 
 
 def test_a_proposal_goes_to_every_peer():
+    """Entry 1 is committed. Both followers are sent entry 2, with entry 1 as its predecessor."""
     member = Member().win_election()
     for peer in (2, 3):
         member.ack(peer)
     sent = of_kind(Kind.APP, member.propose(b"some"))
     assert [(m.to, m.index, m.log_term, m.commit) for m in sent] == [(2, 1, 1, 1), (3, 1, 1, 1)]
-    assert [m.entries for m in sent] == [[Entry(1, 2, NORMAL, b"some")]] * 2
+    assert [m.entries for m in sent] == [[Entry(term=1, index=2, kind=NORMAL, data=b"some")]] * 2
 
 
 @pytest.mark.parametrize(
     ("size", "acks", "commits"), [(1, 0, True), (3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True), (5, 4, True)]
 )
 def test_a_majority_commits(size, acks, commits):
+    """`acks` followers in a group of `size` acknowledge a proposal. If that commits it, they are told so."""
     member = Member(voters=range(1, size + 1)).win_election()
     for peer in range(2, size + 1):
         member.ack(peer)
@@ -54,7 +69,7 @@ def test_a_majority_commits(size, acks, commits):
 
 def test_the_leader_counts_itself_when_its_disk_has_the_entry():
     member = Member().win_election()
-    member.ack(2)
+    member.ack(sender=2)
     member.node.propose(b"some")
     writing = member.take_ready()
     assert member.commit == 1
@@ -68,16 +83,18 @@ def test_the_leader_counts_itself_when_its_disk_has_the_entry():
 
 @pytest.mark.parametrize("log", [[], [2], [1, 2], [1]])
 def test_inherited_entries_are_committed_with_the_first_entry_of_the_term(log):
+    """The leader of term 3 inherits `log`, and adds its empty entry and a proposal. One acknowledgement commits all."""
     member = Member(log=log, term=2).win_election()
     assert member.term == 3
     member.propose(b"some")
-    member.ack(2)
+    member.ack(sender=2)
     assert [entry.index for entry in member.applied] == list(range(1, len(log) + 3))
     assert [entry.term for entry in member.applied] == [*log, 3, 3]
 
 
 @pytest.mark.parametrize(("count", "commit"), [(1, 1), (2, 2), (2, 1), (1, 2)])
 def test_a_follower_commits_what_it_has(count, commit):
+    """An append has `count` entries and the leader's `commit`. The follower applies up to the lower of the two."""
     member = Member()
     batch = entries(1, *[1] * count, data=b"x")
     member.receive(Kind.APP, sender=2, term=1, entries=batch, commit=commit)
@@ -95,6 +112,10 @@ def test_a_follower_commits_what_it_has(count, commit):
     ],
 )
 def test_a_follower_checks_the_entry_before(term, index, answer):
+    """The follower has the log [1, 2], and gets an empty append that follows the entry at `index` with `term`.
+
+    `answer` is the response's reject, index, hint and log term. Entry 1 is committed, so it is known to match.
+    """
     member = Member(log=[1, 2], commit=1)
     (got,) = member.receive(Kind.APP, sender=2, term=2, index=index, log_term=term)
     assert (got.reject, got.index, got.hint, got.log_term) == answer
@@ -110,6 +131,10 @@ def test_a_follower_checks_the_entry_before(term, index, answer):
     ],
 )
 def test_a_follower_appends_entries(index, term, terms, log, unstable):
+    """The follower has the log [1, 2], and gets entries of `terms` after the one at `index` with `term`.
+
+    `log` is the result, and `unstable` the part that it must write.
+    """
     member = Member(log=[1, 2])
     member.step(Kind.APP, sender=2, term=4, index=index, log_term=term, entries=entries(index + 1, *terms))
     assert member.terms == log
@@ -128,9 +153,10 @@ def test_a_follower_appends_entries(index, term, terms, log, unstable):
     ],
 )
 def test_the_diverged_logs_of_figure_7_converge(log):
+    """n2 has one of the followers' logs in figure 7 of the Raft paper. After n1's election in term 8, it has n1's."""
     group = Group(Member(1, log=[1, 1, 1, 4, 4, 5, 5, 6, 6, 6], term=7), Member(2, log=log), Member(3, log=[]))
     group.campaign(1)
-    group.propose(1)
+    group.propose(member=1)
     assert group[1].role is LEADER
     assert group[2].log() == group[1].log()
     assert group[2].terms == [1, 1, 1, 4, 4, 5, 5, 6, 6, 6, 8, 8]
@@ -153,6 +179,10 @@ def test_the_diverged_logs_of_figure_7_converge(log):
     ],
 )
 def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, committed, rejected):
+    """The follower has the log [1, 2], and gets entries of `terms` after the one at `index` with `term`, and `commit`.
+
+    `last` and `committed` are its indexes afterwards. It commits no further than the append shows the logs to match.
+    """
     member = Member(log=[1, 2])
     (response,) = member.receive(
         Kind.APP, sender=2, term=2, index=index, log_term=term, entries=entries(index + 1, *terms), commit=commit
@@ -164,17 +194,21 @@ def test_an_append_needs_a_matching_entry(index, term, terms, commit, last, comm
 
 
 def test_committed_entries_do_not_change():
+    """Replacing the committed entry 2 is refused, and so is committing beyond the end of the log."""
     log = log_of(1, 2, 3, committed=2)
     with pytest.raises(InvariantBroken):
-        log.accept(1, 1, entries(2, 4), 2)
+        log.accept(index=1, term=1, entries=entries(2, 4), commit=2)
     with pytest.raises(InvariantBroken):
         log.commit_to(4)
 
 
 @pytest.mark.parametrize(("commit", "committed"), [(0, 1), (1, 1), (3, 3), (4, 4), (9, 4)])
 def test_commit_never_decreases_nor_exceeds_the_new_entries(commit, committed):
+    """Entry 1 of three is committed, and entry 4 arrives with the leader's `commit`."""
     log = log_of(1, 2, 3, committed=1)
-    assert log.accept(3, 3, entries(4, 4), commit) == 4
+    matched = log.accept(index=3, term=3, entries=entries(4, 4), commit=commit)
+
+    assert matched == 4
     assert log.committed == committed
 
 
@@ -192,8 +226,12 @@ def test_commit_never_decreases_nor_exceeds_the_new_entries(commit, committed):
     ],
 )
 def test_only_conflicting_entries_are_dropped(index, terms, log, new):
+    """The log [1, 2, 3] gets entries of `terms` after `index`. It becomes `log`, of which `new` entries must be
+    written.
+    """
     mine = log_of(1, 2, 3)
-    mine.accept(index, [0, 1, 2, 3][index], entries(index + 1, *terms), 0)
+    # In this log, the term of each entry equals its index.
+    mine.accept(index=index, term=index, entries=entries(index + 1, *terms), commit=0)
     assert terms_of(mine) == log
     assert len(mine.unstable.entries) == new
 
@@ -218,6 +256,10 @@ def test_only_conflicting_entries_are_dropped(index, terms, log, new):
     ],
 )
 def test_the_quorum_determines_the_commit_index(matches, log, term, commit):
+    """`matches` is the last index that each voter has, and `term` the leader's term.
+
+    The highest index on a majority is committed, but only if its entry is of that term.
+    """
     member = Member(voters=range(1, len(matches) + 1), log=log, term=max(log))
     member.core.term = term
     member.core.term_start = log.index(term) + 1 if term in log else len(log) + 1
@@ -229,10 +271,11 @@ def test_the_quorum_determines_the_commit_index(matches, log, term, commit):
 
 
 def test_old_entries_are_not_committed_by_counting():
+    """A majority has the entries 1 and 2 of earlier terms. They are committed only with the leader's own entry 3."""
     member = Member(log=[1, 2], term=2).win_election()
     assert member.terms == [1, 2, 3]
     for index, commit in ((1, 0), (2, 0), (3, 3)):
-        member.ack(2, index=index)
+        member.ack(sender=2, index=index)
         assert member.commit == commit
 
 
@@ -244,8 +287,8 @@ def test_a_new_leader_commits_with_an_entry_of_its_own(blocked):
 
     for member in (3, 4, 5):
         group.cut(1, member)
-    group.propose(1)
-    group.propose(1)
+    group.propose(member=1)
+    group.propose(member=1)
     assert group[1].commit == 1
 
     # n2 takes over. If `blocked`, the first entry of its term reaches no other member.
@@ -260,13 +303,14 @@ def test_a_new_leader_commits_with_an_entry_of_its_own(blocked):
 
     if blocked:
         group.heal()
-        group.tick(2)
-        group.propose(2)
+        group.tick(member=2)
+        group.propose(member=2)
         assert group[2].commit == 5
 
 
 @pytest.mark.parametrize("case", ["candidate", "no leader", "follower"])
 def test_proposals_that_are_dropped(case):
+    """Only a leader accepts proposals. At this level, not even a follower that knows the leader forwards them."""
     member = Member()
     if case == "candidate":
         member.node.campaign()
@@ -274,7 +318,9 @@ def test_proposals_that_are_dropped(case):
     elif case == "follower":
         member.follow(leader=2, term=1)
 
-    assert not member.node.propose(b"x")
+    accepted = member.node.propose(b"x")
+
+    assert not accepted
 
 
 @pytest.mark.parametrize("kind", [Kind.APP, Kind.HEARTBEAT, Kind.SNAP])
