@@ -1,4 +1,4 @@
-"""Alarms: activating, listing, deactivating, and the commands that they forbid.
+"""The alarm `NONE`.
 
 `machine` is the state machine of one member, in memory. `machine.alarm` applies an alarm request to it.
 """

@@ -27,9 +27,8 @@ from tests.server.state.machine import Machine, refusal
 KeyRange = tuple[bytes, bytes]
 KEYS = st.text("abc", min_size=1, max_size=2).map(str.encode)
 RANGES = st.tuples(KEYS, KEYS | st.sampled_from((b"", OPEN_END)))
-SAMPLE = [
-    bytes(key) for size in (1, 2, 3) for key in product(b"\0abcd", repeat=size)
-]  # some are after all bounded ranges
+# The keys that begin with "d" are after all bounded ranges.
+SAMPLE = [bytes(key) for size in (1, 2, 3) for key in product(b"\0abcd", repeat=size)]
 
 
 def keys(*ranges: KeyRange) -> set[bytes]:
@@ -81,7 +80,7 @@ def test_names_that_the_database_cannot_store() -> None:
 def test_use_keeps_a_token_alive_and_time_ends_it() -> None:
     """A token expires 10 seconds after its last use. `use` returns the token's user, or None if it is not valid."""
     now = [0.0]
-    logins = Logins(lambda: now[0], 10.0)
+    logins = Logins(now=lambda: now[0], ttl=10.0)
     logins.add("used", "ann")
     logins.add("idle", "ann")
     logins.add("other", "bob")
@@ -116,7 +115,7 @@ def with_lease(attached: Iterable[bytes], granted: Iterable[KeyRange]) -> StateM
     return state
 
 
-ATTACH = pb.PutRequest(key=b"own", lease=7)
+PUT_WITH_LEASE = pb.PutRequest(key=b"own", lease=7)
 
 
 @given(
@@ -128,8 +127,10 @@ def test_a_put_needs_permission_for_all_keys_of_its_lease(granted: list[KeyRange
     At first the lease has only keys in the ranges that are `granted` to her, so the put succeeds; a refusal would
     raise.
     """
-    state = with_lease(keys(*granted), granted)
-    body: dict[str, Any] = {"txn": {"success": [{"request_put": ATTACH}]}} if in_txn else {"put": ATTACH}
+    state = with_lease(attached=keys(*granted), granted=granted)
+    body: dict[str, Any] = (
+        {"txn": {"success": [{"request_put": PUT_WITH_LEASE}]}} if in_txn else {"put": PUT_WITH_LEASE}
+    )
     state.apply(Envelope(user="ann", **body))
 
     # Root attaches another key. Ann may then use the lease only if she may write that key too.
@@ -158,15 +159,16 @@ def test_the_check_of_a_lease_does_not_visit_all_its_keys() -> None:
         def __ge__(self, other: bytes) -> bool:
             return not self < other
 
-    state = with_lease((), [(b"a/", b"a0"), (b"m/", b"m0")])
+    state = with_lease(attached=(), granted=[(b"a/", b"a0"), (b"m/", b"m0")])
     for number in range(2000):
-        state.lessor.attach(7, Key(b"%c/%d" % (b"am"[number % 2], number)))
+        prefix = b"m/" if number % 2 else b"a/"
+        state.lessor.attach(7, Key(prefix + b"%d" % number))
 
     # The first check sorts the keys of the lease, and is not counted.
-    state.apply(Envelope(user="ann", put=ATTACH))
+    state.apply(Envelope(user="ann", put=PUT_WITH_LEASE))
 
     # Count the comparisons of keys that two further puts need.
     visits = 0
-    state.apply(Envelope(user="ann", txn={"success": [{"request_put": ATTACH}]}))
-    state.apply(Envelope(user="ann", put=ATTACH))
+    state.apply(Envelope(user="ann", txn={"success": [{"request_put": PUT_WITH_LEASE}]}))
+    state.apply(Envelope(user="ann", put=PUT_WITH_LEASE))
     assert 0 < visits < 200

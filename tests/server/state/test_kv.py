@@ -23,6 +23,8 @@ from coord.server.runtime.invariant import InvariantBroken
 from coord.server.state.entry_pb2 import Envelope, MembershipChange
 from tests.server.state.machine import Machine, refusal
 
+EMPTY_HASH = 1084519789  # of an empty store
+
 
 @pytest.fixture
 def machine():
@@ -31,7 +33,7 @@ def machine():
 
 def test_a_restart_restores_everything(machine):
     """Keys, their history, a lease, an alarm and a compaction that has not run yet all come back from stored data."""
-    machine.grant(7)
+    machine.grant(lease=7)
     machine.put(b"k", b"1", lease=7)
     machine.put(b"k", b"2", lease=7)
     machine.put(b"l", b"3")
@@ -54,26 +56,26 @@ def test_a_restart_restores_everything(machine):
 
 
 def test_hash_kv_returns_revision_and_compacted_revision(machine):
-    """The argument of `hash_kv` is the revision to hash at, where 0 means the current one."""
-    assert machine.hash_kv().hash == 1084519789  # the hash of an empty store
+    """A `revision` of 0, which is the default, means the current one."""
+    assert machine.hash_kv().hash == EMPTY_HASH
 
     # -1 means that the store was never compacted.
     assert machine.hash_kv().compact_revision == -1
 
     machine.put(b"k")
     machine.put(b"k")
-    assert machine.hash_kv(2).hash_revision == 2
-    assert machine.hash_kv(0) == machine.hash_kv(3)
+    assert machine.hash_kv(revision=2).hash_revision == 2
+    assert machine.hash_kv(revision=0) == machine.hash_kv(revision=3)
 
     machine.compact(3)
-    assert machine.hash_kv(3).compact_revision == 3
+    assert machine.hash_kv(revision=3).compact_revision == 3
     with refusal(COMPACTED):
-        machine.hash_kv(2)
+        machine.hash_kv(revision=2)
     with refusal(FUTURE_REVISION):
-        machine.hash_kv(4)
+        machine.hash_kv(revision=4)
 
     # A negative revision covers no records, so the hash is that of the empty store.
-    assert machine.hash_kv(-1).hash == 1084519789
+    assert machine.hash_kv(revision=-1).hash == EMPTY_HASH
 
 
 def test_member_attributes_are_kept_and_cluster_responses_have_no_revision(machine):
@@ -145,13 +147,13 @@ def test_the_same_log_leads_to_the_same_bytes():
     two.now = 5e6  # the clocks differ
 
     for machine in (one, two):
-        machine.grant(7)
-        machine.grant(8, 5)
+        machine.grant(lease=7)
+        machine.grant(lease=8, ttl=5)
         for number in range(50):
             machine.put(b"k%d" % (number % 7), b"%d" % number, lease=(0, 7, 8)[number % 3])
         machine.delete(b"k1", b"k3")
         machine.revoke(8)
-        machine.alarm(pb.AlarmRequest.ACTIVATE, pb.NOSPACE, 3)
+        machine.alarm(pb.AlarmRequest.ACTIVATE, pb.NOSPACE, member=3)
         machine.compact(20)
 
     assert one.backend._maps == two.backend._maps

@@ -1,4 +1,4 @@
-"""Lease commands: keys, responses and revisions.
+"""Leases in the state machine: expiry and checkpoints.
 
 `machine` wraps the state machine (`sm`) of a leader, in memory, whose clock is `machine.now`. `grant` takes a lease ID
 and a TTL in seconds. `restarted` loads a new one from the stored data, and makes it the leader.
@@ -27,7 +27,7 @@ def time_to_live(machine: Machine, lease: int, keys: bool = False) -> pb.LeaseTi
 
 
 def test_an_expired_lease_keeps_its_keys_until_it_is_revoked(machine):
-    machine.grant(7, 10)
+    machine.grant(lease=7, ttl=10)
     machine.put(b"k", lease=7)
     machine.now += 10
 
@@ -45,7 +45,7 @@ def test_a_checkpoint_shortens_the_ttl_under_the_next_leader(machine):
 
     Lease 99 does not exist, and its checkpoint is ignored.
     """
-    machine.grant(7, 1000)
+    machine.grant(lease=7, ttl=1000)
     machine.apply(
         lease_checkpoint=pb.LeaseCheckpointRequest(
             checkpoints=[pb.LeaseCheckpoint(ID=7, remaining_TTL=400), pb.LeaseCheckpoint(ID=99, remaining_TTL=1)]

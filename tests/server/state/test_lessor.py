@@ -1,6 +1,6 @@
 """The lessor, which tracks leases and decides when they expire.
 
-It has no clock: each call is given the time in seconds as `now`. Only the leader's lessor expires leases; `promote` and
+It has no clock: callers pass the time in seconds as `now`. Only the leader's lessor expires leases; `promote` and
 `demote` change that role, and the `lessor` fixture is promoted at time 0. `due` returns the expired leases that the
 leader must revoke, and `forget` removes a lease as its revocation does. `renew` returns the TTL, or 0 if it fails.
 `check_lessor` asserts that the internal tables are consistent.
@@ -361,12 +361,15 @@ def test_records_are_encoded_as_in_etcd(lessor, backend):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_random_operations(seed, backend):
-    """Compare with a table of expiries: no lease is due early, and each is due at the next check after its expiry."""
+    """Apply 600 random operations to a lessor and to a table of expiries.
+
+    No lease may be due early, and one that is past its expiry must count as expired and fail to renew. At the end, all
+    that are left must become due.
+    """
     rng = random.Random(seed)
     lessor = Lessor(backend)
     lessor.promote(now=0.0, extend=0.0)
     now = 0.0
-    shift = 0.0
     expiry: dict[int, float] = {}
     doomed: set[int] = set()  # already due, so a pause does not extend them
 
@@ -397,13 +400,13 @@ def test_random_operations(seed, backend):
                 doomed.discard(lease)
             case "pause" if rng.random() < 0.2:
                 now = now + 30.0
-                shift = shift + 30.0
                 lessor.lengthen_all(30.0)
                 expiry = {one: instant + 30.0 for one, instant in expiry.items()}
             case _:
                 pass
         check_lessor(lessor)
 
+    # No TTL is over 9 seconds, so by now every lease that is left must be reported.
     later = now + 20.0
     seen: set[int] = set()
     for step in range(5):

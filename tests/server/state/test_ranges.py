@@ -23,6 +23,7 @@ from tests.server.mvcc.reference import read
 from tests.server.state.machine import Machine
 
 Range = pb.RangeRequest
+SORT_FIELDS = ["key", "version", "create_revision", "mod_revision", "value"]  # by sort target
 
 
 @pytest.fixture
@@ -52,7 +53,7 @@ def naive(kvs: list[KeyValue], request: pb.RangeRequest) -> tuple[list[KeyValue]
     for low, high, field in bounds:
         kvs = [kv for kv in kvs if (not low or getattr(kv, field) >= low) and (not high or getattr(kv, field) <= high)]
 
-    field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
+    field = SORT_FIELDS[request.sort_target]
     kvs = sorted(kvs, key=lambda kv: getattr(kv, field), reverse=request.sort_order == Range.DESCEND)
     more = 0 < request.limit < len(kvs)
     return kvs[: request.limit] if request.limit > 0 else kvs, more, count
@@ -99,7 +100,7 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
         expected, more, count = naive(kvs, request)
 
         # Keys that tie may come in any order, so the field that was sorted by is compared.
-        field = ["key", "version", "create_revision", "mod_revision", "value"][request.sort_target]
+        field = SORT_FIELDS[request.sort_target]
         assert [getattr(kv, field) for kv in response.kvs] == [getattr(kv, field) for kv in expected]
         assert response.more == more
         assert response.count == count
@@ -115,7 +116,7 @@ def big():
     """A store with the keys 0000 to 3499, at revision 3501."""
     machine = Machine()
     for number in range(3500):
-        machine.sm.store.put(b"%04d" % number, b"v", 0)
+        machine.sm.store.put(b"%04d" % number, b"v", lease=0)
         machine.sm.store.commit()
     return machine
 
@@ -146,12 +147,12 @@ def test_a_compaction_between_the_slices_removes_nothing(big):
     # While the read is paused, keys that it has not reached are deleted and compacted.
     big.delete(b"3000", b"\0")
     big.compact(big.sm.revision)
-    scrub = big.sm.compaction_steps()
+    compaction = big.sm.compaction_steps()
     for _ in range(10):
-        next(scrub)
+        next(compaction)
 
     assert pb.RangeResponse.FromString(b"".join(finish(work))) == before
-    for _ in scrub:
+    for _ in compaction:
         pass
     assert not big.sm.compaction_pending
 
@@ -209,9 +210,9 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
         big.put(b"%04d" % number, b"changed")
         big.delete(b"%04d" % (number + 1))
         big.compact(compacted)
-        scrub = big.sm.compaction_steps()
+        compaction = big.sm.compaction_steps()
         for _ in range(10):
-            next(scrub, None)
+            next(compaction, None)
 
     assert finish(work) == before
     for _ in big.sm.compaction_steps():

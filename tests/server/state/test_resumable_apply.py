@@ -25,7 +25,7 @@ from tests.server.watch.watching import create, responses
 
 KEYS = 3000
 ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}
-EXIST = pb.Compare(**ALL, target=pb.Compare.LEASE, result=pb.Compare.EQUAL, lease=1)
+ALL_HAVE_LEASE = pb.Compare(**ALL, target=pb.Compare.LEASE, result=pb.Compare.EQUAL, lease=1)
 
 
 class CountingBackend(MemoryBackend):
@@ -67,7 +67,7 @@ def filled(keys: int = KEYS, value: bytes = b"v") -> tuple[Machine, CountingBack
     """Return a machine at revision 2, whose keys all have lease 1, and its backend."""
     backend = CountingBackend()
     machine = Machine(backend)
-    machine.grant(1)
+    machine.grant(lease=1)
     machine.apply(txn=pb.TxnRequest(success=[op_put(b"k%04d" % number, value, lease=1) for number in range(keys)]))
     return machine, backend
 
@@ -77,7 +77,7 @@ def filled(keys: int = KEYS, value: bytes = b"v") -> tuple[Machine, CountingBack
     [
         {"lease_revoke": pb.LeaseRevokeRequest(ID=1)},
         {"delete_range": pb.DeleteRangeRequest(**ALL, prev_kv=True)},
-        {"txn": pb.TxnRequest(compare=[EXIST], success=[op_range(**ALL), op_delete(**ALL)])},
+        {"txn": pb.TxnRequest(compare=[ALL_HAVE_LEASE], success=[op_range(**ALL), op_delete(**ALL)])},
     ],
     ids=lambda body: next(iter(body)),
 )
@@ -88,7 +88,7 @@ def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any
     get every event.
     """
     machine, backend = filled()
-    hub = machine.sm.watch_hub
+    hub = machine.sm.watch_hub  # delivers events to watch streams
     current = hub.open(lambda: None)
     late = hub.open(lambda: None)
     current.create(create(**ALL, prev_kv=True))
@@ -108,10 +108,12 @@ def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any
     late.create(create(**ALL, start_revision=3))
     catching_up = backend.pauses(hub.catch_up())
     next(catching_up)
-    machine.compact(machine.put(b"other").header.revision)
+    revision = machine.put(b"other").header.revision
+    machine.compact(revision)
     next(machine.sm.compaction_steps())
 
-    assert list(catching_up)
+    remaining_pauses = list(catching_up)
+    assert remaining_pauses
 
     for stream in (current, late):
         received = responses(stream)
@@ -130,14 +132,14 @@ def test_reads_take_small_steps(keys: int, value: bytes) -> None:
     for steps in (
         machine.sm.range_steps(pb.RangeRequest(**ALL)),
         machine.sm.range_steps(pb.RangeRequest(**ALL, sort_target="VALUE")),
-        machine.sm.read_txn_steps(pb.TxnRequest(compare=[EXIST], success=[op_range(**ALL)])),
+        machine.sm.read_txn_steps(pb.TxnRequest(compare=[ALL_HAVE_LEASE], success=[op_range(**ALL)])),
     ):
         assert len(list(backend.pauses(steps))) > 2
 
 
 def test_a_v2_directory_is_read_and_deleted_in_small_steps() -> None:
     """A directory with 3000 keys is read, and then deleted. `pauses` asserts that the steps of both are small."""
-    machine, backend = filled(1)
+    machine, backend = filled(keys=1)
     for number in range(KEYS):
         machine.sm.apply(Envelope(v2=V2Command(action="set", key=f"/d/{number % 2}/{number}")))
     assert list(backend.pauses(machine.sm.v2.get_steps("/d", recursive=True)))
@@ -145,10 +147,12 @@ def test_a_v2_directory_is_read_and_deleted_in_small_steps() -> None:
     deleting = machine.sm.begin(Envelope(v2=V2Command(action="delete", key="/d", recursive=True)))
 
     # A read that begins during the deletion must wait, or it would see half of the directory.
-    assert {next(machine.sm.v2.get_steps("/d")) for _ in backend.pauses(deleting)} == {WAIT}
+    first_steps = {next(machine.sm.v2.get_steps("/d")) for _ in backend.pauses(deleting)}
+    assert first_steps == {WAIT}
 
     # Only the empty root is left in the stored data.
-    assert finish(machine.restarted().sm.v2.get_steps("", recursive=True))[1] == {"": []}
+    _, children, _ = finish(machine.restarted().sm.v2.get_steps("", recursive=True))
+    assert children == {"": []}
 
 
 def test_responses_keep_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +180,8 @@ def test_lease_listings_take_many_steps_and_show_the_state_at_their_start() -> N
     assert len(list(backend.pauses(leases()))) >= KEYS // STEP
 
     # Both listings start before the revocation, and finish after it.
-    started = machine.sm.lease_time_to_live(keys), leases()
+    listing_keys = machine.sm.lease_time_to_live(keys)
+    listing_leases = leases()
     machine.apply(lease_revoke=pb.LeaseRevokeRequest(ID=1))
-    assert len(finish(started[0]).keys) == KEYS
-    assert len(finish(started[1]).leases) == KEYS
+    assert len(finish(listing_keys).keys) == KEYS
+    assert len(finish(listing_leases).leases) == KEYS

@@ -1,4 +1,4 @@
-"""Transactions: comparisons, checks, execution and responses.
+"""Transactions: checks, execution and responses.
 
 `machine` wraps the state machine (`sm`) of one member, in memory. It starts at revision 1. `machine.txn` validates and
 applies a list of operations, and `with refusal(status)` expects `Refused` with that status.
@@ -15,6 +15,7 @@ import pytest
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.error_mapping import error
+from coord._wire.mvcc_pb2 import Event
 from coord._wire.statuses import FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from coord.errors import OutcomeUnknown
 from coord.server.mvcc.store import Changes
@@ -48,7 +49,10 @@ def test_a_refused_operation_leaves_nothing_written(machine, operation, status):
     assert machine.sm.revision == 2
     assert machine.backend._maps == before._maps
     assert machine.keys() == [b"k"]
-    assert machine.put(b"later").header.revision == 3
+
+    # The refused transaction has not used up a revision.
+    later = machine.put(b"later")
+    assert later.header.revision == 3
 
 
 def test_the_first_of_two_errors_is_returned(machine):
@@ -74,8 +78,8 @@ def test_put_and_open_ended_delete_yield_both_in_one_revision(machine):
     response = pb.WatchResponse.FromString(stream.pop() or b"")
 
     assert [(event.type, event.kv.key, event.kv.mod_revision) for event in response.events] == [
-        (0, b"zz", 2),  # PUT
-        (1, b"zz", 2),  # DELETE
+        (Event.PUT, b"zz", 2),
+        (Event.DELETE, b"zz", 2),
     ]
     assert machine.restarted().keys() == []
 
@@ -110,7 +114,7 @@ def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> No
         """Apply the same random transactions, and return everything that can be observed."""
         rng = random.Random(0)
         machine = Machine()
-        machine.grant(1)
+        machine.grant(lease=1)
         seen: list[object] = []
 
         def record_events(revision: int, changes: Changes) -> None:
@@ -137,8 +141,9 @@ def test_previous_values_include_earlier_operations(machine):
     """The delete from "k" on covers "zz", and reports the value that the put before it has just written."""
     machine.put(b"zz", b"old")
     response = machine.txn([op_put(b"zz", b"new", prev_kv=True), op_delete(b"k", b"\0", prev_kv=True)])
-    assert response.responses[0].response_put.prev_kv.value == b"old"
-    assert response.responses[1].response_delete_range.prev_kvs[0].value == b"new"
+    put, delete = response.responses
+    assert put.response_put.prev_kv.value == b"old"
+    assert delete.response_delete_range.prev_kvs[0].value == b"new"
 
 
 def test_a_transaction_with_a_too_large_response_is_applied(machine, monkeypatch):
@@ -148,12 +153,15 @@ def test_a_transaction_with_a_too_large_response_is_applied(machine, monkeypatch
     """
     monkeypatch.setattr(txn, "MAX_RESPONSE_BYTES", 4000)
     machine.put(b"k", b"v" * 1000)
-    assert len(machine.txn([op_put(b"a"), *[op_range(b"k")] * 3]).responses) == 4
+    fitting = machine.txn([op_put(b"a"), *[op_range(b"k")] * 3])
+    assert len(fitting.responses) == 4
     with refusal(txn.RESPONSE_TOO_LARGE):
         machine.txn([op_put(b"before"), *[op_range(b"k", b"l")] * 4, op_range(b"a"), op_put(b"behind")])
     assert machine.keys() == [b"a", b"before", b"behind", b"k"]
     assert machine.sm.revision == 4
-    assert len(machine.txn([op_put(b"a"), op_range(b"k")]).responses) == 2, "the limit applies per transaction"
+
+    following = machine.txn([op_put(b"a"), op_range(b"k")])
+    assert len(following.responses) == 2, "the limit applies per transaction"
 
 
 def test_clients_treat_a_too_large_response_as_unknown_outcome():
