@@ -144,7 +144,7 @@ def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> N
     """
     files = LossyFiles()
     backend = LmdbBackend.open(files, tmp_path)
-    _fill(backend, range(2), 1)
+    _fill(backend, range(2), index=1)
     backend.flush()
 
     backend.delete(KEY, _key(0))
@@ -160,7 +160,7 @@ def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> N
 def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: int | None) -> None:
     """A scan from `start` to before `end` merges the disk with the overlay. Some ranges are empty or reversed."""
     numbers = range(3 * CHUNK)
-    _fill(backend, numbers, 1)
+    _fill(backend, numbers, index=1)
     backend.flush()
     expected = {_key(number): b"v%d" % number for number in numbers}
 
@@ -183,16 +183,17 @@ def test_a_scan_is_bounded_and_in_order(backend: LmdbBackend, start: int, end: i
 def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBackend, begin: int, go_on: int) -> None:
     """The even keys are on disk, and the odd keys and one deletion are in the overlay.
 
-    A scan reads 100 records after step `begin` of a flush, and the others after step `go_on`. It must return every key
-    once and in order, although the flush moves keys from the overlay to the disk.
+    A scan reads 100 records after step `begin` of a flush, and the others after step `go_on`, if that is later. It must
+    return every key once and in order, although the flush moves keys from the overlay to the disk.
     """
-    _fill(backend, range(0, 3 * CHUNK, 2), 1)
+    _fill(backend, range(0, 3 * CHUNK, 2), index=1)
     backend.flush()
     for number in range(1, 3 * CHUNK, 2):
         backend.put(KEY, _key(number), b"v")
     backend.delete(KEY, _key(2 * CHUNK))
 
     jobs: list[FlushJob] = []
+    # Steps 0 to 4: nothing yet, seal, begin the flush, commit it, finish it.
     steps = [
         lambda: None,
         lambda: backend.seal(index=2, term=1),
@@ -218,7 +219,7 @@ def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBacke
 @pytest.mark.parametrize("flushed", ["nothing", "the record", "the deletion"])
 def test_get_many_of_a_missing_key_breaks_an_invariant(backend: LmdbBackend, missing: bytes, flushed: str) -> None:
     """Key 2 was deleted, and key 50 never existed. `flushed` says how much of this has reached the disk."""
-    _fill(backend, range(10), 1)
+    _fill(backend, range(10), index=1)
     if flushed == "the record":
         backend.flush()
     backend.delete(KEY, _key(2))
@@ -239,27 +240,28 @@ def test_the_sealed_position_never_goes_back(backend: LmdbBackend) -> None:
 
 def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBackend) -> None:
     """A reader keeps seeing what was on disk when it was opened: entry 1, with the keys 0 to 9."""
-    _fill(backend, range(10), 1)
+    _fill(backend, range(10), index=1)
     backend.flush()
 
     # The reader is opened while entry 2 is sealed but not flushed. Two flushes follow.
-    _fill(backend, range(10, 20), 2)
+    _fill(backend, range(10, 20), index=2)
     reader = backend.database_reader()
     backend.flush()
-    _fill(backend, range(20, 30), 3)
+    _fill(backend, range(20, 30), index=3)
     backend.flush()
-    found: list[object] = []
+    found: dict[str, object] = {}
 
     def read() -> None:
-        found.append(reader.applied)
-        found.append([int.from_bytes(key, "big") for key, _ in reader.scan(KEY)])
-        found.append((reader.get(KEY, _key(5)), reader.get(KEY, _key(15))))
+        found["applied"] = reader.applied
+        found["keys"] = [int.from_bytes(key, "big") for key, _ in reader.scan(KEY)]
+        found["key 5"] = reader.get(KEY, _key(5))
+        found["key 15"] = reader.get(KEY, _key(15))
         reader.close()
 
     worker = threading.Thread(target=read)
     worker.start()
     worker.join()
-    assert found == [(1, 1), list(range(10)), (b"v5", None)]
+    assert found == {"applied": (1, 1), "keys": list(range(10)), "key 5": b"v5", "key 15": None}
 
     with backend.database_reader() as later:
         assert later.applied == (3, 1)
@@ -381,7 +383,7 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
         files = LossyFiles()
 
         # The fault hits the second commit, which is the flush. The first happens when the database is opened.
-        backend = LmdbBackend.open(FaultyFiles(files, Fault(DATABASE, 2, number)), directory)
+        backend = LmdbBackend.open(FaultyFiles(files, Fault(DATABASE, number=2, error=number)), directory)
         backend.put(KEY, b"k", b"v")
         backend.seal(index=1, term=1)
 
@@ -479,13 +481,14 @@ def test_a_scan_continues_after_a_key_of_the_maximum_length(backend: LmdbBackend
 
 def test_a_refused_defragmentation_removes_its_copy(backend: LmdbBackend, tmp_path: Path) -> None:
     """Defragmentation writes a copy and then switches to it. The open reader prevents the switch."""
-    _fill(backend, range(3), 1)
+    _fill(backend, range(3), index=1)
     backend.flush()
 
     before = set(tmp_path.iterdir())
     with backend.database_reader():
         backend.write_copy()
-        assert not backend.adopt_copy()
+        adopted = backend.adopt_copy()
+        assert not adopted
 
     backend.finish_copy()
     assert set(tmp_path.iterdir()) == before
@@ -512,7 +515,8 @@ def test_defragmentation_frees_scattered_records_and_keeps_all_buckets(backend: 
 
     before = [list(backend.scan(bucket)) for bucket in Bucket]
     backend.write_copy()
-    assert backend.adopt_copy()
+    adopted = backend.adopt_copy()
+    assert adopted
 
     backend.finish_copy()
     assert backend.size < full / 2
@@ -530,7 +534,8 @@ def test_the_event_loop_does_not_free_the_replaced_file(backend: LmdbBackend, tm
         return f"{tmp_path}/data.mdb (deleted)" in map(os.path.realpath, Path("/proc/self/fd").iterdir())
 
     backend.write_copy()
-    assert backend.adopt_copy()
+    adopted = backend.adopt_copy()
+    assert adopted
     assert is_open()
 
     backend.finish_copy()
@@ -540,7 +545,7 @@ def test_the_event_loop_does_not_free_the_replaced_file(backend: LmdbBackend, tm
 def test_a_full_disk_or_a_crash_leaves_the_database_and_no_copy(tmp_path: Path) -> None:
     """Defragmentation is interrupted twice: its copy cannot be synced, and then the server stops before using it."""
     with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
-        _fill(backend, range(3), 1)
+        _fill(backend, range(3), index=1)
         backend.flush()
         before = set(tmp_path.iterdir())
         failure = patch("os.fsync", side_effect=OSError(errno.ENOSPC, "no space"))
@@ -560,10 +565,10 @@ def test_an_open_database_is_replaced_by_another(backend: LmdbBackend, tmp_path:
     """`reopen` switches to the database in `source`, with one key at index 7. The five unflushed keys are dropped."""
     (source := tmp_path / "source").mkdir()
     with closing(LmdbBackend.open(RealFiles(), source)) as other:
-        _fill(other, range(1), 7)
+        _fill(other, range(1), index=7)
         other.flush()
 
-    _fill(backend, range(5), 1)
+    _fill(backend, range(5), index=1)
     backend.reopen(RealFiles(), tmp_path, source)
     assert backend.applied == (7, 1)
     assert list(backend.scan(KEY)) == [(_key(0), b"v0")]

@@ -25,7 +25,7 @@ def files(request: pytest.FixtureRequest) -> Files:
     kinds: dict[str, Files] = {
         "real": RealFiles(),
         "lossy": LossyFiles(),
-        "faulty": FaultyFiles(RealFiles(), Fault(WRITE, 1000, errno.EIO)),
+        "faulty": FaultyFiles(RealFiles(), Fault(WRITE, number=1000, error=errno.EIO)),
     }
     return kinds[request.param]
 
@@ -107,7 +107,7 @@ def test_a_crash_loses_bytes_names_renames_and_unlinks_that_were_not_synced(tmp_
     files.create(tmp_path / "renamed").close()
     files.sync_directory(tmp_path)
 
-    # None of these changes is synced to the file or the directory.
+    # Neither "kept" nor the directory is synced again. Syncing the new file does not make its name durable.
     kept.write([b" and not"])
     files.create(tmp_path / "new").sync()
     files.unlink(tmp_path / "unlinked")

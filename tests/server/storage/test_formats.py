@@ -25,16 +25,16 @@ from tests.server.storage.wal_tools import METADATA, entry, new_log, open_log
 from tests.support.faulty_files import LossyFiles
 
 FIXTURES = Path(__file__).parent / "fixtures"
-ENTRIES = [entry(index, 3, b"value %d" % index, kind=index % 2) for index in range(1, 9)]
-MARK = SnapshotMetadata(4, 3, ConfState((1, 2, 3), (4,)))
+ENTRIES = [entry(index, term=3, data=b"value %d" % index, kind=index % 2) for index in range(1, 9)]
+MARK = SnapshotMetadata(index=4, term=3, conf=ConfState(voters=(1, 2, 3), learners=(4,)))
 
 
 def make(directory: Path) -> None:
     """Create a log and a database with known contents."""
     (directory / "wal").mkdir()
-    wal = new_log(RealFiles(), directory / "wal", 512)
+    wal = new_log(RealFiles(), directory / "wal", segment_size=512)
     for one in ENTRIES:
-        wal.write(Wal.encode(HardState(3, 2, one.index - 1), [one]))
+        wal.write(Wal.encode(HardState(term=3, vote=2, commit=one.index - 1), [one]))
         if one.index == MARK.index:
             wal.save_mark(MARK)
     wal.close()
@@ -54,13 +54,14 @@ def make(directory: Path) -> None:
 def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     """Each archive has a log and a database that `make` wrote in that format, and must yield what `make` put in.
 
-    That is eight entries with a snapshot mark at the fourth, and one record in each bucket, applied up to index 6.
+    That is eight entries with a snapshot mark at the fourth, and a record in each bucket that the format has, applied
+    up to index 6.
     """
     unpack(fixture, tmp_path)
-    wal, recovered = open_log(RealFiles(), tmp_path / "wal", 512)
+    wal, recovered = open_log(RealFiles(), tmp_path / "wal", segment_size=512)
     assert recovered.entries == ENTRIES[MARK.index :]
     assert recovered.mark == MARK
-    assert recovered.hard_state == HardState(3, 2, 7)
+    assert recovered.hard_state == HardState(term=3, vote=2, commit=7)
     assert recovered.metadata.cluster_id == METADATA.cluster_id
     assert recovered.metadata.member_id == METADATA.member_id
 
@@ -71,8 +72,9 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     number = int(fixture.name.removeprefix("format-").partition(".")[0])
     assert backend.format == number
 
-    # Each of these buckets was introduced by a later format.
-    missing = {bucket for bucket, since in {Bucket.V2: 2, Bucket.CLUSTER: 3, Bucket.TIMES: 4}.items() if number < since}
+    # A bucket is empty in the formats that predate it.
+    introduced_in = {Bucket.V2: 2, Bucket.CLUSTER: 3, Bucket.TIMES: 4}
+    missing = {bucket for bucket, since in introduced_in.items() if number < since}
     assert not any(list(backend.scan(bucket)) for bucket in missing)
 
     for bucket in set(Bucket) - missing:

@@ -4,8 +4,8 @@ The log is a series of files (segments), here of 4096 bytes unless a test says o
 Each write is one frame: a header and a body, with a checksum that continues that of the previous frame. A crash can
 leave only the last write incomplete ("torn"), with some of its 512-byte sectors still zero.
 
-`_write_entries(wal, count, size, seed)` makes `count` writes of one entry each. `open_log` returns a log and what it
-has recovered, as at a restart. `LossyFiles.crash` simulates a power failure, which loses what was not synced.
+`_write_entries` makes `count` writes of one entry each. `open_log` returns a log and what it has recovered, as at a
+restart, and `read_log` only the latter. `LossyFiles.crash` simulates a power failure, which loses what was not synced.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from coord.server.storage.errors import UnsupportedFormat, WalCorrupted, WalFail
 from coord.server.storage.files import SECTOR, RealFiles
 from coord.server.storage.wal.format import build_frame
 from coord.server.storage.wal.log import Wal
-from tests.server.storage.wal_tools import Model, entry, new_log, open_log
+from tests.server.storage.wal_tools import Model, entry, new_log, open_log, read_log
 from tests.support.faulty_files import FDATASYNC, Fault, FaultyFiles, LossyFiles, sectors
 
 
@@ -35,8 +35,8 @@ def _write_entries(wal: Wal, count: int, size: int, seed: int) -> list[Entry]:
     for index in range(1, count + 1):
         # No zeros: a single flipped bit must never look like a sector that was not written.
         data = bytes(rng.choices(range(1, 256), k=size))
-        written.append(entry(index, 1, data))
-        wal.write(Wal.encode(HardState(1, 1, index - 1), written[-1:]))
+        written.append(entry(index, term=1, data=data))
+        wal.write(Wal.encode(HardState(term=1, vote=1, commit=index - 1), written[-1:]))
     return written
 
 
@@ -56,14 +56,19 @@ def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int
     while cut <= size:
         directory.mkdir()
         lossy = LossyFiles()
-        fault = Fault(FDATASYNC, 0, errno.EIO)
+        fault = Fault(FDATASYNC, number=0, error=errno.EIO)  # no call has this number
         wal = new_log(FaultyFiles(lossy, fault), directory)
-        acknowledged = _write_entries(wal, 1, earlier, seed=1)
+        acknowledged = _write_entries(wal, count=1, size=earlier, seed=1)
 
         # The sync of the next write fails.
         fault._number = fault._count + 1
         with pytest.raises(WalFailed):
-            wal.write(Wal.encode(HardState(1, 1, 1), [entry(2, 1, b"a" * 900), entry(3, 1, b"b" * 200)]))
+            wal.write(
+                Wal.encode(
+                    HardState(term=1, vote=1, commit=1),
+                    [entry(2, term=1, data=b"a" * 900), entry(3, term=1, data=b"b" * 200)],
+                )
+            )
         size = lossy.unsynced()
         after = lossy.crash(keep=cut)
 
@@ -82,7 +87,7 @@ def test_an_interrupted_write_is_complete_or_absent(tmp_path: Path, earlier: int
 
 def _check_accepts_writes(wal: Wal, directory: Path, before: list[Entry]) -> None:
     """Check that the repaired log accepts another write and can be opened again."""
-    more = entry(before[-1].index + 1, 2, b"more")
+    more = entry(before[-1].index + 1, term=2, data=b"more")
     wal.write(Wal.encode(None, [more]))
     wal.close()
     wal, recovered = open_log(LossyFiles(), directory)
@@ -105,11 +110,11 @@ def test_sectors_that_arrive_in_any_order_are_a_torn_tail(tmp_path: Path, seed: 
     """
     rng = random.Random(seed)
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    acknowledged = _write_entries(wal, rng.randrange(1, 4), rng.randrange(1, 700), seed)
+    acknowledged = _write_entries(wal, count=rng.randrange(1, 4), size=rng.randrange(1, 700), seed=seed)
     path = next(tmp_path.glob("*.wal"))
     before = path.read_bytes()
 
-    wal.write(Wal.encode(None, [entry(len(acknowledged) + 1, 1, rng.randbytes(rng.randrange(1, 5000)))]))
+    wal.write(Wal.encode(None, [entry(len(acknowledged) + 1, term=1, data=rng.randbytes(rng.randrange(1, 5000)))]))
     after = path.read_bytes()
     wal.close()
 
@@ -135,7 +140,7 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
     explain the wrong checksum.
     """
     wal = new_log(RealFiles(), tmp_path, segment_size=2048)
-    written = _write_entries(wal, 7, 300, seed=3)
+    written = _write_entries(wal, count=7, size=300, seed=3)
     wal.close()
     paths = sorted(tmp_path.glob("*.wal"))
     assert len(paths) == 2
@@ -149,7 +154,7 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
             damaged[position] ^= 1 << (position % 8)
             path.write_bytes(damaged)
             try:
-                found = open_log(RealFiles(), tmp_path, segment_size=2048)[1].entries
+                found = read_log(RealFiles(), tmp_path, segment_size=2048).entries
             except (WalCorrupted, UnsupportedFormat):
                 refused += 1
             else:
@@ -161,9 +166,9 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
 
 
 def test_the_error_names_file_offset_and_remedy(tmp_path: Path) -> None:
-    """Byte 700 is in the second of five writes. The error points to the start of the damaged frame."""
+    """Byte 700 is in the second of five writes. The offset in the error must not be past that byte."""
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    _write_entries(wal, 5, 300, seed=3)
+    _write_entries(wal, count=5, size=300, seed=3)
     wal.close()
 
     path = next(tmp_path.glob("*.wal"))
@@ -185,7 +190,7 @@ def test_a_sector_lost_before_later_writes_is_damage(tmp_path: Path, sector: int
     At the end of the log that would be a torn write, but the later writes prove that this one had been synced.
     """
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    _write_entries(wal, 8, 300, seed=3)
+    _write_entries(wal, count=8, size=300, seed=3)
     wal.close()
 
     path = next(tmp_path.glob("*.wal"))
@@ -200,7 +205,7 @@ def test_a_sector_lost_before_later_writes_is_damage(tmp_path: Path, sector: int
 def test_a_missing_segment_is_refused(tmp_path: Path) -> None:
     """First the second segment is taken away, and then the first. With both back in place, all 30 entries are read."""
     wal = new_log(RealFiles(), tmp_path)
-    _write_entries(wal, 30, 500, seed=1)
+    _write_entries(wal, count=30, size=500, seed=1)
     wal.close()
     paths = sorted(tmp_path.glob("*.wal"))
 
@@ -211,7 +216,7 @@ def test_a_missing_segment_is_refused(tmp_path: Path) -> None:
             open_log(RealFiles(), tmp_path)
         gone.write_bytes(whole)
 
-    assert open_log(RealFiles(), tmp_path)[1].last_index == 30
+    assert read_log(RealFiles(), tmp_path).last_index == 30
 
 
 def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
@@ -219,7 +224,7 @@ def test_a_segment_of_another_log_is_refused(tmp_path: Path) -> None:
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         wal = new_log(RealFiles(), tmp_path / name)
-        _write_entries(wal, 12, 500, seed=1)
+        _write_entries(wal, count=12, size=500, seed=1)
         wal.close()
 
     foreign = sorted((tmp_path / "two").glob("*.wal"))[1]
@@ -234,7 +239,7 @@ def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) ->
     The copy is valid on its own, but the second segment does not continue the checksum of its last frame.
     """
     wal = new_log(RealFiles(), tmp_path)
-    _write_entries(wal, 2, 500, seed=1)
+    _write_entries(wal, count=2, size=500, seed=1)
     path = next(tmp_path.glob("*.wal"))
     older = path.read_bytes()
     for index in range(3, 12):
@@ -249,7 +254,7 @@ def test_an_older_copy_of_the_last_segment_but_one_is_refused(tmp_path: Path) ->
 def test_a_torn_looking_end_before_a_later_segment_is_damage(tmp_path: Path) -> None:
     """A sector in the last write of the first segment is zeroed. Later segments prove that it had been synced."""
     wal = new_log(RealFiles(), tmp_path)
-    _write_entries(wal, 9, 1000, seed=1)
+    _write_entries(wal, count=9, size=1000, seed=1)
     wal.close()
 
     path = min(tmp_path.glob("*.wal"))
@@ -267,7 +272,7 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
     Each frame is valid and at the right offset, so only the chain of checksums reveals the mix.
     """
     wal = new_log(RealFiles(), tmp_path)
-    _write_entries(wal, 1, 100, seed=1)
+    _write_entries(wal, count=1, size=100, seed=1)
     wal.close()
     path = next(tmp_path.glob("*.wal"))
     common = path.read_bytes()
@@ -282,7 +287,8 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
         wal.close()
         histories.append(path.read_bytes())
 
-    path.write_bytes(histories[0][:middle] + histories[1][middle:])
+    one, two = histories
+    path.write_bytes(one[:middle] + two[middle:])
     with pytest.raises(WalCorrupted, match="does not follow the previous one"):
         open_log(RealFiles(), tmp_path)
 
@@ -295,14 +301,16 @@ def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool)
     unrecoverable log.
     """
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
-    written = _write_entries(wal, 2, 300, seed=1)
+    written = _write_entries(wal, count=2, size=300, seed=1)
     path = next(tmp_path.glob("*.wal"))
     start = len(path.read_bytes().rstrip(b"\0"))
-    wal.write(Wal.encode(None, [entry(3, 1, b"x" * 10 * SECTOR)]))
+    wal.write(Wal.encode(None, [entry(3, term=1, data=b"x" * 10 * SECTOR)]))
     wal.close()
 
     # Even the correct salt must have no effect while the header specifies where the value ends.
-    forged = b"".join(build_frame([], 6 * SECTOR, 0, 0, 0 if header_lost else wal.metadata.salt)[0])
+    salt = 0 if header_lost else wal.metadata.salt
+    buffers, _ = build_frame(records=[], offset=6 * SECTOR, segment=0, previous=0, salt=salt)
+    forged = b"".join(buffers)
     data = bytearray(path.read_bytes())
     data[6 * SECTOR : 6 * SECTOR + len(forged)] = forged
 
@@ -324,7 +332,7 @@ def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes
     "cwl" is how a real frame begins, and 31 bytes are one short of a header.
     """
     wal = new_log(RealFiles(), tmp_path)
-    written = _write_entries(wal, 2, 300, seed=1)
+    written = _write_entries(wal, count=2, size=300, seed=1)
     wal.close()
 
     path = next(tmp_path.glob("*.wal"))
@@ -337,13 +345,13 @@ def test_garbage_behind_the_last_write_is_removed(tmp_path: Path, garbage: bytes
     assert recovered.torn_bytes == len(garbage)
 
     wal.close()
-    assert open_log(RealFiles(), tmp_path)[1].torn_bytes == 0
+    assert read_log(RealFiles(), tmp_path).torn_bytes == 0
 
 
 def test_a_file_cut_short_loses_its_last_write_only(tmp_path: Path) -> None:
     """The file ends five bytes before the end of the third write. That entry is dropped, and can be written again."""
     wal = new_log(RealFiles(), tmp_path)
-    written = _write_entries(wal, 3, 300, seed=1)
+    written = _write_entries(wal, count=3, size=300, seed=1)
     wal.close()
 
     path = next(tmp_path.glob("*.wal"))
@@ -355,13 +363,13 @@ def test_a_file_cut_short_loses_its_last_write_only(tmp_path: Path) -> None:
 
     wal.write(Wal.encode(None, written[2:]))
     wal.close()
-    assert open_log(RealFiles(), tmp_path)[1].entries == written
+    assert read_log(RealFiles(), tmp_path).entries == written
 
 
 def test_a_log_that_ends_before_its_commit_is_refused(tmp_path: Path) -> None:
     """The hard state says that entries up to 7 are committed, but the log has only entry 1, so data was lost."""
     wal = new_log(RealFiles(), tmp_path)
-    wal.write(Wal.encode(HardState(1, 1, 7), [entry(1)]))
+    wal.write(Wal.encode(HardState(term=1, vote=1, commit=7), [entry(1)]))
     wal.close()
     with pytest.raises(WalCorrupted, match="committed and the log ends before"):
         open_log(RealFiles(), tmp_path)
@@ -376,7 +384,7 @@ def test_a_skipped_sync_loses_acknowledged_writes(tmp_path: Path, skip: str | No
 
     after = files.crash()
     try:
-        found = open_log(after, tmp_path)[1].entries
+        found = read_log(after, tmp_path).entries
     except WalCorrupted:
         found = []
 
@@ -401,12 +409,13 @@ class _Run:
         # Either sectors are missing or one is truncated; a disk does not do both to one write.
         self.seed = seed if seed % 2 else None
         self.files = LossyFiles(torn_seed=self.seed)
-        self.wal = new_log(self.files, directory, 2048)
+        self.wal = new_log(self.files, directory, segment_size=2048)
         self.model = Model()
         self.term = 1
 
-    def step(self, verb: str, number: int) -> None:
-        getattr(self, verb)(random.Random(number))
+    def step(self, verb: str, seed: int) -> None:
+        """Call the method named `verb`, which makes its choices from this seed."""
+        getattr(self, verb)(random.Random(seed))
 
     def _entries(self, first: int, rng: random.Random) -> list[Entry]:
         sizes = [rng.choice([0, 10, 200, 900]) for _ in range(rng.randrange(1, 5))]
@@ -415,7 +424,7 @@ class _Run:
     def _write(self, wal: Wal, model: Model, rng: random.Random, back: int = 0) -> None:
         first = max(model.last_index + 1 - back, model.mark.index + 1, model.hard_state.commit + 1)
         entries = self._entries(first, rng)
-        state = HardState(self.term, 1, model.hard_state.commit)
+        state = HardState(term=self.term, vote=1, commit=model.hard_state.commit)
         model.write(state, entries)
         wal.write(Wal.encode(state, entries))
 
@@ -434,14 +443,18 @@ class _Run:
 
     def vote(self, rng: random.Random) -> None:
         self.term += 1
-        state = HardState(self.term, rng.randrange(4), self.model.hard_state.commit)
+        state = HardState(term=self.term, vote=rng.randrange(4), commit=self.model.hard_state.commit)
         self.model.hard_state = state
         self.wal.write(Wal.encode(state, []))
 
     def mark(self, rng: random.Random) -> None:
         index = rng.randint(self.model.mark.index, max(self.model.mark.index, self.model.hard_state.commit))
         if index in self.model.entries:
-            mark = SnapshotMetadata(index, self.model.entries[index].term, ConfState((1, 2), (rng.randrange(9),)))
+            mark = SnapshotMetadata(
+                index=index,
+                term=self.model.entries[index].term,
+                conf=ConfState(voters=(1, 2), learners=(rng.randrange(9),)),
+            )
             self.model.set_mark(mark)
             self.wal.save_mark(mark)
 
@@ -461,7 +474,7 @@ class _Run:
         if rng.random() < 0.7:
             attempted = self.model.copy()
             # The same state with different files, so that only the sync of this write fails.
-            fault = Fault(FDATASYNC, 1, errno.EIO)
+            fault = Fault(FDATASYNC, number=1, error=errno.EIO)
             self.wal._file = FaultyFiles(self.files, fault).open(
                 self.wal._segments[-1].path, self.wal._current_file().position
             )
@@ -478,7 +491,7 @@ class _Run:
 
     def _recover(self, files: LossyFiles, allowed: list[Model]) -> None:
         self.files = files
-        self.wal, recovered = open_log(files, self.directory, 2048)
+        self.wal, recovered = open_log(files, self.directory, segment_size=2048)
         matching = [model for model in allowed if model.matches(recovered)]
         assert matching, (recovered, allowed)
         self.model = matching[-1]
@@ -500,8 +513,8 @@ def test_all_synced_writes_are_recovered(steps: list[tuple[str, int]], seed: int
     """
     with tempfile.TemporaryDirectory() as name:
         run = _Run(Path(name), seed)
-        for verb, number in steps:
-            run.step(verb, number)
+        for verb, step_seed in steps:
+            run.step(verb, step_seed)
         run.crash(random.Random(seed))
         run.reopen(random.Random(0))
-        assert run.model.matches_all(open_log(LossyFiles(), Path(name), 2048)[1])
+        assert run.model.matches_all(read_log(LossyFiles(), Path(name), segment_size=2048))

@@ -28,6 +28,12 @@ def open_log(files: Files, directory: Path, segment_size: int = SEGMENT) -> tupl
     return Wal.open(files, directory, segment_size=segment_size, reserve_size=RESERVE)
 
 
+def read_log(files: Files, directory: Path, segment_size: int = SEGMENT) -> Recovered:
+    """Open the log as a restart does, and return only what it has recovered."""
+    _, recovered = open_log(files, directory, segment_size)
+    return recovered
+
+
 @dataclass
 class Model:
     """A simple model of the log."""
