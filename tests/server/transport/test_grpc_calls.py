@@ -48,6 +48,13 @@ def _no_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "_SLICE_S", 60.0)
 
 
+def final_status(client: GrpcClient, call: int) -> tuple[int, str]:
+    """Return the code and text of a call, which must have ended."""
+    status = client.status(call)
+    assert status is not None
+    return status
+
+
 # Unary calls
 
 
@@ -78,7 +85,7 @@ async def test_a_refusal_returns_its_code_and_text() -> None:
         raise Refused(status)
 
     client = GrpcClient(methods.KV_PUT, handler)
-    code, text = client.status(client.call(PUT)) or (0, "")
+    code, text = final_status(client, client.call(PUT))
     assert code == statuses.NOT_FOUND
     assert text == "nothing: 100 %25 of Gr%C3%BC%C3%9Fe%0A"
     assert client.codes == {statuses.NOT_FOUND: 1}
@@ -90,7 +97,7 @@ async def test_a_failed_handler_is_reported_without_details_to_the_client() -> N
         raise ValueError("secret")
 
     client = GrpcClient(methods.KV_PUT, handler)
-    code, text = client.status(client.call(PUT)) or (0, "")
+    code, text = final_status(client, client.call(PUT))
     assert code == statuses.INTERNAL
     assert "secret" not in text
     assert [str(error) for error in client.handler_errors] == ["secret"]
@@ -129,7 +136,7 @@ async def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
     await client.run_loop()
     pending.fail(asyncio.CancelledError())
     await client.run_loop()
-    code, _ = client.status(call) or (0, "")
+    code, _ = final_status(client, call)
 
     assert code == statuses.INTERNAL
     assert len(client.handler_errors) == 1
@@ -168,7 +175,7 @@ async def test_a_request_that_is_too_large_is_refused_before_it_is_complete() ->
     call = client.open(client.headers())
     client.h2.send_data(call, message(b"x" * 5000)[:100])
     client.exchange()
-    code, text = client.status(call) or (0, "")
+    code, text = final_status(client, call)
     assert code == statuses.RESOURCE_EXHAUSTED
     assert text == "grpc: received message larger than max (5000 vs. 1000)"
 
@@ -194,7 +201,7 @@ async def test_data_after_the_request_is_refused() -> None:
 async def test_invalid_requests(body: bytes, text: str) -> None:
     """The bodies are: no message, a truncated one, two messages, one flagged as compressed, and invalid protobuf."""
     client = GrpcClient(methods.KV_PUT, lambda ctx, request: RESPONSE)
-    code, reported = client.status(client.request(body, client.headers())) or (0, "")
+    code, reported = final_status(client, client.request(body, client.headers()))
     assert code == statuses.INTERNAL
     assert text in reported
 
@@ -219,7 +226,9 @@ async def test_invalid_headers(name: str, value: str, code: int, http_status: st
     at = 0 if name.startswith(":") else len(headers)
     headers.insert(at, (name, value))
 
-    (response,) = client.events_of(client.request(message(PUT), headers), h2.events.ResponseReceived)
+    call = client.request(message(PUT), headers)
+
+    (response,) = client.events_of(call, h2.events.ResponseReceived)
     found = dict(response.headers)
     assert found[":status"] == http_status
     assert found["grpc-status"] == str(code)
@@ -303,7 +312,7 @@ async def test_a_handler_waits_for_the_flow_control_window() -> None:
     assert sent == [0, 1]
 
     client.h2.increment_flow_control_window(1000, call)
-    await client.run_loop(20)
+    await client.run_loop(times=20)
     assert len(client.responses(call, rpc_pb2.WatchResponse)) == 10
     assert client.status(call) == (0, "")
 
@@ -376,9 +385,10 @@ async def test_a_stream_request_that_is_too_large() -> None:
     await client.run_loop()
     assert len(client.responses(call, rpc_pb2.WatchResponse)) == 1
 
-    found = client.status(call)
-    assert found is not None
-    assert found[0] == statuses.RESOURCE_EXHAUSTED
+    status = client.status(call)
+    assert status is not None
+    code, _ = status
+    assert code == statuses.RESOURCE_EXHAUSTED
 
 
 async def test_a_server_stream_needs_a_request() -> None:
@@ -573,7 +583,8 @@ async def test_requests_are_answered_in_order_however_they_are_split_and_delayed
         data = data[at:]
         client.exchange()
         if delayed and random.random() < 0.8:
-            delayed.pop()()
+            finish_batch = delayed.pop()
+            finish_batch()
         await client.run_loop(random.randrange(3))
         assert not client.handler_errors
 
@@ -621,7 +632,7 @@ async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
 
 
 async def test_requests_wait_while_a_response_is_unsent() -> None:
-    """The client has no room for the first response. Once it makes room, the other two requests are answered too."""
+    """The client has no room for the first response. Once it makes room, it gets all three, in order."""
     client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests))
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
 

@@ -1,4 +1,17 @@
-"""HTTP/2 connections: requests, flow control, protocol errors, keepalive and closing."""
+"""HTTP/2 connections: requests, flow control, protocol errors, keepalive and closing.
+
+`Client(EchoServer())` is a client of the `h2` library, connected in memory to a server that responds with each
+request's body, or with its entry in `responses`. `request` sends a whole request and `open` only its headers; both
+return the stream ID. What is sent through `client.h2` is delivered by the next `exchange`. `status` is (0, "") for a
+call that has ended with OK, and None for an open one.
+
+`client.connection` is the server's side, and its `data_received` takes raw frames. `client.network.written` is what the
+server has sent and the client has not read. `client.loop.advance` moves a simulated clock by some seconds, and runs the
+callbacks that are due. The flow-control windows of the connection and of each stream start at 65,535 bytes.
+
+`frame` takes a type, flags, a stream ID and a payload. `goaway` checks that the server has ended the connection, and
+returns its GOAWAY frame.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +24,10 @@ from coord._wire.frames import frame
 from coord.server.transport.http2.connection import Connection
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from tests.server.transport.http2.peer import HEADERS, Client, EchoServer, Loop, Network
+
+# Each is a little longer than one of the server's timers, in seconds.
+PAST_ACKNOWLEDGEMENT_DELAY = 0.201  # a ping is acknowledged after at most 0.2
+PAST_CLOSE_DELAY = 2  # an ended connection is closed within 1, once the client has read everything
 
 
 def message(body: bytes) -> bytes:
@@ -26,12 +43,13 @@ def goaway(client: Client) -> h2.events.ConnectionTerminated:
     client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
     assert not client.network.take()
     assert client.network.ended
-    client.loop.advance(2)
+    client.loop.advance(PAST_CLOSE_DELAY)
     assert client.network.aborted
     return found
 
 
 def test_input_may_be_split_anywhere() -> None:
+    """Three padded requests must get the same three responses, whether they arrive byte by byte or in larger pieces."""
     whole = Client(EchoServer())
     whole.h2.initiate_connection()
     for body in (b"one", b"", b"three"):
@@ -53,6 +71,7 @@ def test_input_may_be_split_anywhere() -> None:
 
 
 def test_headers_may_span_several_frames() -> None:
+    """A frame holds 16,384 bytes, so the client continues this header in further frames."""
     client = Client(EchoServer()).connect()
     call = client.request(b"x", [*HEADERS, ("token", "t" * 40000)])
     assert client.status(call) == (0, "")
@@ -66,6 +85,7 @@ def test_a_request_may_end_with_its_headers() -> None:
 
 
 def test_a_long_response_waits_for_its_window_and_does_not_block_others() -> None:
+    """The connection's window is large, so only the stream of the long response runs out of room."""
     client = Client(EchoServer(responses={b"long": b"x" * 200_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
 
@@ -91,12 +111,12 @@ def test_long_responses_take_turns() -> None:
     client.events.clear()
     client.h2.increment_flow_control_window(64_000)
     client.exchange()
-    got = [len(client.body(call)) for call in calls]
-
-    assert abs(got[0] - got[1]) <= 2 * frames.PAYLOAD_MAX
+    first_bytes, second_bytes = [len(client.body(call)) for call in calls]
+    assert abs(first_bytes - second_bytes) <= 2 * frames.PAYLOAD_MAX
 
 
 def test_a_larger_initial_window_applies_to_open_streams() -> None:
+    """The response is stuck at 65,535 bytes until a new setting enlarges the windows of all streams."""
     client = Client(EchoServer(responses={b"long": b"x" * 100_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
     call = client.request(b"long")
@@ -157,6 +177,7 @@ def test_a_protocol_violation_ends_the_connection_with_its_error_code(data: byte
     ],
 )
 def test_a_violation_on_a_closed_stream_ends_the_connection(data: bytes, code: int) -> None:
+    """Stream 1 is finished. It then gets new headers, or data whose padding is longer than the frame."""
     client = Client(EchoServer()).connect()
     client.request(b"x")
     client.connection.data_received(data)
@@ -171,6 +192,7 @@ def test_a_violation_on_a_closed_stream_ends_the_connection(data: bytes, code: i
     ],
 )
 def test_other_violations_end_only_their_stream(data: bytes, code: int) -> None:
+    """Stream 1 is finished. It then gets more data, or a window update of 0, and the server sends only a reset."""
     client = Client(EchoServer()).connect()
     client.request(b"x")
     client.connection.data_received(data)
@@ -192,6 +214,7 @@ def test_other_violations_end_only_their_stream(data: bytes, code: int) -> None:
     ],
 )
 def test_a_malformed_request_is_reset(headers: list[tuple[str, str]]) -> None:
+    """A pseudo-header is missing, repeated, unknown, misplaced or empty, or a header is not allowed in HTTP/2."""
     server = EchoServer()
     client = Client(server).connect()
     # Encoded by hand, because `h2` would refuse to send them.
@@ -211,6 +234,7 @@ def test_a_client_may_disable_the_header_table() -> None:
 
 
 def test_padding_does_not_use_up_the_window() -> None:
+    """The padding adds up to more than the stream's window of 1 MiB, so the server must give that room back."""
     client = Client(EchoServer()).connect()
     call = client.open()
     for _ in range(5000):
@@ -220,34 +244,38 @@ def test_padding_does_not_use_up_the_window() -> None:
 
 
 def test_frames_of_unknown_types_are_ignored() -> None:
+    """Type 99 does not exist, and the server has no use for priorities. A request after them still works."""
     client = Client(EchoServer()).connect()
     client.connection.data_received(frame(99, 0, 0, b"x") + frame(frames.PRIORITY, 0, 1, b"12345"))
     assert client.status(client.request(b"x")) == (0, "")
 
 
 def test_a_client_that_sends_no_preface_is_disconnected() -> None:
+    """A client has 120 seconds to send the bytes that open an HTTP/2 connection."""
     client = Client(EchoServer())
     client.loop.advance(200)
     assert client.network.aborted
 
 
 def test_a_client_that_does_not_read_the_error_is_disconnected() -> None:
+    """A client must not send PUSH_PROMISE. The server waits 120 seconds for it to read the resulting GOAWAY."""
     client = Client(EchoServer())
     client.connect().connection.data_received(frame(99, 0, 0) + frame(frames.PUSH_PROMISE, 0, 0))
-    client.loop.advance(2)
+    client.loop.advance(PAST_CLOSE_DELAY)
     assert not client.network.aborted
     client.loop.advance(120)
     assert client.network.aborted
 
 
 def test_a_client_may_read_the_error_slowly() -> None:
+    """A client must not send PUSH_PROMISE. The connection stays open until it has read the resulting GOAWAY."""
     client = Client(EchoServer())
     client.connect().connection.data_received(frame(frames.PUSH_PROMISE, 0, 0))
     client.loop.advance(10)
     assert not client.network.aborted
 
     client.read()
-    client.loop.advance(2)
+    client.loop.advance(PAST_CLOSE_DELAY)
     assert client.network.aborted
 
 
@@ -262,10 +290,11 @@ def ping(client: Client, times: int, *, every: float = 1.0) -> None:
 
 
 def test_too_many_pings_end_the_connection_as_in_grpc_go() -> None:
+    """With an open call, pings must be 5 seconds apart. These are 1 apart, and the third early one is too many."""
     client = Client(EchoServer()).connect()
     client.open()
     client.exchange()
-    ping(client, 4)
+    ping(client, times=4)
     found = goaway(client)
 
     assert found.error_code == frames.ENHANCE_YOUR_CALM
@@ -273,14 +302,16 @@ def test_too_many_pings_end_the_connection_as_in_grpc_go() -> None:
 
 
 def test_pings_at_the_permitted_interval_are_accepted() -> None:
+    """With this policy, pings may be 5 seconds apart even without an open call."""
     client = Client(EchoServer(KeepalivePolicy(permit_without_stream=True))).connect()
-    ping(client, 20, every=6)
+    ping(client, times=20, every=6)
     assert not client.network.closed
 
 
 def test_pings_without_a_call_are_limited_more_strictly() -> None:
+    """Without an open call, pings must be two hours apart. The third early one ends the connection."""
     client = Client(EchoServer()).connect()
-    ping(client, 4, every=60)
+    ping(client, times=4, every=60)
     assert goaway(client).error_code == frames.ENHANCE_YOUR_CALM
 
 
@@ -289,13 +320,16 @@ def test_clients_may_ping_after_each_response() -> None:
     client = Client(EchoServer()).connect()
     for _ in range(20):
         client.request(b"x")
-        ping(client, 1, every=0.01)
+        ping(client, times=1, every=0.01)
     assert not client.network.closed
 
 
 @pytest.mark.parametrize(("responses", "pings", "immediate"), [(0, 1, 1), (1, 1, 0), (1, 2, 2)])
 def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int, pings: int, immediate: int) -> None:
-    """Otherwise grpc-go pings after every response, which doubles the packets for sequential requests."""
+    """`immediate` of the `pings` are acknowledged without a delay. A second ping also releases the delayed first one.
+
+    Without the delay, grpc-go pings after every response, which doubles the packets for sequential requests.
+    """
     client = Client(EchoServer()).connect()
     acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
     for _ in range(responses):
@@ -304,7 +338,7 @@ def test_only_a_single_ping_after_a_response_is_acknowledged_late(responses: int
     ping(client, pings, every=0)
     assert client.network.written.count(acknowledgement) == immediate
 
-    client.loop.advance(0.201)
+    client.loop.advance(PAST_ACKNOWLEDGEMENT_DELAY)
     assert client.network.written.count(acknowledgement) == pings
 
 
@@ -317,6 +351,7 @@ def test_the_delay_of_acknowledgements_can_be_disabled() -> None:
 
 
 def test_a_late_acknowledgement_is_sent_once_with_the_first_response_after_the_delay() -> None:
+    """The delay is 0.05 seconds. The responses after 0 and 0.01 are too early, and the one after 0.06 carries it."""
     client = Client(EchoServer()).connect()
     client.request(b"x")
     client.h2.ping(b"12345678")
@@ -331,18 +366,21 @@ def test_at_most_one_acknowledgement_is_delayed_and_none_follows_the_close() -> 
     client = Client(EchoServer()).connect()
     acknowledgement = frame(frames.PING, frames.ACK, 0, b"12345678")
 
+    # The first acknowledgement is delayed, the second ping releases both, and the third is delayed again. Each
+    # `request` reads what was written before.
     for expected in (0, 2, 0):
         client.request(b"x")
-        ping(client, 1, every=0)
+        ping(client, times=1, every=0)
         assert client.network.written.count(acknowledgement) == expected
 
     # A malformed ping closes the connection while an acknowledgement is delayed.
     client.connection.data_received(frame(frames.PING, 0, 0, b"short"))
-    client.loop.advance(0.201)
+    client.loop.advance(PAST_ACKNOWLEDGEMENT_DELAY)
     assert acknowledgement not in client.network.written
 
 
 def test_a_silent_client_is_pinged_and_then_disconnected() -> None:
+    """The first ping, at second 10, is acknowledged at 11. The second, at 21, is not, so the connection ends at 26."""
     client = Client(EchoServer(KeepalivePolicy(ping_after_s=10, ping_timeout_s=5))).connect()
     client.loop.advance(11)
     client.exchange()  # the client acknowledges the ping
@@ -357,6 +395,7 @@ def test_a_silent_client_is_pinged_and_then_disconnected() -> None:
 
 
 def test_draining_answers_earlier_requests() -> None:
+    """A stopping server drains its connections: it sends a GOAWAY and a ping, and still answers the open call."""
     server = EchoServer()
     client = Client(server).connect()
     call = client.open()
@@ -377,7 +416,7 @@ def test_draining_answers_earlier_requests() -> None:
     # Closing a socket with unread input discards data that the client has not read, such as the end of a response.
     assert not client.network.closed
 
-    client.loop.advance(2)
+    client.loop.advance(PAST_CLOSE_DELAY)
     assert client.network.aborted
 
 
@@ -389,6 +428,8 @@ def test_draining_before_the_preface_closes_immediately() -> None:
 
 
 def test_responses_are_written_together() -> None:
+    """Fifty requests arrive in one read, and their responses leave in one write. `client` only encodes the requests."""
+
     class Counting(Network):
         writes = 0
 

@@ -1,4 +1,8 @@
-"""Decoding of request headers encoded by an independent library."""
+"""Decoding of request headers (HPACK), compared with the independent library `hpack`.
+
+A block is the encoded headers of one request. Both sides keep a table of recent headers, to which later blocks refer by
+position. `Decoder(make)` passes the headers of a block to `make`, and returns its result.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,8 @@ BLOCKS = some.lists(some.tuples(some.lists(some.tuples(NAMES, some.binary(max_si
 def test_headers_are_decoded_as_they_were_encoded(blocks: list[tuple[list[tuple[bytes, bytes]], bool]]) -> None:
     encoder = hpack.Encoder()
     decoder = Decoder(list)
-    for headers, packed in blocks:
-        assert decoder.decode(encoder.encode(headers, huffman=packed)) == headers
+    for headers, huffman in blocks:
+        assert decoder.decode(encoder.encode(headers, huffman=huffman)) == headers
 
 
 @given(some.binary())
@@ -31,6 +35,7 @@ def test_every_huffman_string_is_decoded(text: bytes) -> None:
 
 @pytest.mark.parametrize("result", [None, "status"])
 def test_equal_blocks_are_decoded_once(result: object) -> None:
+    """Three blocks are decoded, of which two are equal, so `make` runs twice. Even a result of None is cached."""
     decoded: list[object] = []
 
     def make(headers: object) -> object:
@@ -88,6 +93,7 @@ def test_invalid_blocks_are_rejected(block: bytes, complaint: str) -> None:
 
 
 def test_a_short_block_cannot_expand_to_a_long_list() -> None:
+    """Ten references to a header of 4000 bytes fit in the limit of `LIST_BYTES`, and twenty do not."""
     decoder = Decoder(list)
     decoder.decode(b"\x40\x01a\x7f\xa1\x1e" + b"v" * 4000)  # adds a header of 4,000 bytes to the table
     assert len(decoder.decode(b"\xbe" * 10)) == 10  # each byte refers to it
@@ -97,6 +103,9 @@ def test_a_short_block_cannot_expand_to_a_long_list() -> None:
 
 @given(some.lists(some.binary(max_size=30) | some.sampled_from([b"\x40\x01a\x01b", b"\xbe", b"\x20", b"\x3f\xe1\x1f"])))
 def test_any_bytes_are_decoded_or_refused_as_by_another_library(blocks: list[bytes]) -> None:
+    """Random bytes are mixed with blocks that add to the table, refer to it and resize it. The first refusal ends the
+    run.
+    """
     ours = Decoder(list)
     theirs = hpack.Decoder()
     for block in blocks:

@@ -1,4 +1,17 @@
-"""Clients that do not read their responses, and how much is sent or handled at a time."""
+"""Clients that do not read their responses, and how much is sent or handled at a time.
+
+`Client(EchoServer())` is a client of the `h2` library, connected in memory to a server that responds with each
+request's body, or with its entry in `responses`. `request` sends a whole request and `open` only its headers; both
+return the stream ID. What is sent through `client.h2` is delivered by the next `exchange`. `status` is (0, "") for a
+call that has ended with OK, and None for an open one.
+
+`client.connection` is the server's side, and its `data_received` takes raw frames. `client.network.written` is what the
+server has sent and the client has not read. `client.loop.advance` moves a simulated clock by some seconds, and runs the
+callbacks that are due. The flow-control windows of the connection and of each stream start at 65,535 bytes.
+
+`send_request` does not read the response. The network of a `slow_client` is full at 100,000 unread bytes. Work in
+"slices" is split over several iterations of the event loop.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +54,7 @@ def test_requests_of_a_client_that_reads_slowly_are_handled() -> None:
     # Pings and further requests are still handled.
     before = len(client.network.written)
     client.connection.data_received(frame(frames.PING, 0, 0, b"12345678"))
-    client.loop.advance(0.201)
+    client.loop.advance(0.201)  # the acknowledgement is delayed by up to 0.2 seconds
     assert client.network.written[before:] == frame(frames.PING, frames.ACK, 0, b"12345678")
 
     other = send_request(client, b"x")
@@ -71,6 +84,7 @@ def test_reading_stops_if_the_client_never_reads(monkeypatch: pytest.MonkeyPatch
 
 
 def test_many_requests_are_handled_in_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a time slice of 0, the server stops reading after some of 50 requests, and continues later."""
     monkeypatch.setattr(http2, "_SLICE_S", 0.0)
     server = EchoServer()
     client = Client(server)
@@ -87,10 +101,13 @@ def test_many_requests_are_handled_in_time_slices(monkeypatch: pytest.MonkeyPatc
     assert not client.network.reading_paused
 
     client.read()
+
+    # A client's streams have odd IDs.
     assert all(client.status(call) == (0, "") for call in range(1, 100, 2))
 
 
 def test_a_long_response_is_sent_in_slices() -> None:
+    """The windows have room for all 5 MB, but the server sends only about 1 MiB before it lets others have a turn."""
     client = Client(EchoServer(responses={b"long": b"x" * 5_000_000})).connect()
     client.h2.increment_flow_control_window(1 << 30)
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30})
@@ -104,7 +121,10 @@ def test_a_long_response_is_sent_in_slices() -> None:
 
 
 def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: 250 KB of requests produced 4 GB of buffered responses."""
+    """Two unread responses exceed the limit of 100,000 bytes, so the third request waits without being handled.
+
+    Regression: 250 KB of requests produced 4 GB of buffered responses.
+    """
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     monkeypatch.setattr("coord.server.transport.http2.reader._DEFERRED_BYTES", 5000)
     client = Client(EchoServer(responses={b"long": b"x" * 200_000})).connect()
@@ -134,6 +154,8 @@ def test_requests_of_streams_are_not_deferred(monkeypatch: pytest.MonkeyPatch) -
     client.request(b"long")
 
     assert client.connection.writer.congested
+
+    # From here on, calls behave like streaming ones.
     monkeypatch.setattr(Echo, "deferrable", False)
     client.request(b"watch this")
     assert server.calls[-1].request == b"watch this"
@@ -149,24 +171,26 @@ def test_unread_stream_messages_do_not_defer_requests(monkeypatch: pytest.Monkey
         watch = client.open()
         client.exchange()
         stream = client.connection.streams[watch]
-        assert not client.connection.writer.send(stream, [b"x" * 200_000], frames.start(watch))
+        sent_immediately = client.connection.writer.send(stream, [b"x" * 200_000], frames.start(watch))
+        assert not sent_immediately
     assert client.status(client.request(b"x")) == (0, "")
 
 
 def test_the_response_of_a_cancelled_call_is_discarded() -> None:
+    """Two responses are larger than the window, and are still queued when the client resets their streams."""
     server = EchoServer(responses={b"long": b"x" * 200_000})
     client = Client(server).connect()
     calls = [client.request(b"long"), client.request(b"long")]
     assert client.connection.writer.backlog
 
-    kept = [weakref.ref(call) for call in server.calls]
+    references = [weakref.ref(call) for call in server.calls]
     server.calls.clear()
     for call in calls:
         client.h2.reset_stream(call)
     client.exchange()
 
     assert client.connection.writer.backlog == 0
-    assert not any(call() for call in kept)
+    assert not any(reference() for reference in references), "the calls must be freed"
 
 
 def test_many_calls_of_a_closed_connection_are_cancelled_in_slices() -> None:
@@ -203,6 +227,7 @@ def test_a_closed_connection_has_no_reference_cycles() -> None:
 
 
 def test_many_waiting_responses_are_sent_in_slices() -> None:
+    """1000 responses wait for the connection's window. When it opens, at most 500 are sent in one iteration."""
     client = Client(EchoServer(responses={b"long": b"x" * 65_530})).connect()
     client.request(b"long")  # uses up the window
     calls = [send_request(client, b"x") for _ in range(1000)]
