@@ -1,8 +1,8 @@
 """Watchers: creation, delivery, catching up, compaction.
 
-`watched` is an in-memory store with a watch hub. It starts at revision 1, and each `put` commits and publishes one
-revision. `open` returns a client's stream, on which `stream.create(create(key, range_end))` starts a watcher; a range
-end of a zero byte means no upper bound.
+`watched` is an in-memory store with a hub, which delivers its changes to watchers. It starts at revision 1, and each
+`put` commits and publishes one revision. `open` returns a client's stream, on which `stream.create(create(key,
+range_end))` starts a watcher; a range end of a zero byte means no upper bound.
 
 A watcher that starts at an old revision is lagging: it gets its events in batches from `hub.catch_up()`, a generator
 that yields the units of work of each step. `settle` runs that to its end.
@@ -39,7 +39,9 @@ def test_the_caller_can_refuse_a_create_request(watched):
     "canceled". It has the reason, and the watch ID -1, which stands for no watcher.
     """
     stream = watched.open()
-    assert stream.refuse("rpc error: code = PermissionDenied desc = etcdserver: permission denied") == -1
+    watch_id = stream.refuse("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
+
+    assert watch_id == -1
     assert summaries(stream) == [
         "-1@1 created canceled because 'rpc error: code = PermissionDenied desc = etcdserver: permission denied'"
     ]
@@ -55,7 +57,7 @@ def test_a_creation_has_no_previous_value_even_after_a_delete_in_its_revision(wa
     stream.create(create(b"k", prev_kv=True))
 
     watched.store.delete([b"k"])
-    watched.store.put(b"k", b"new", 0)
+    watched.store.put(b"k", b"new", lease=0)
     watched.commit()
     assert summaries(stream)[1:] == ["0@3 DELETE k@3 was @2 PUT k@3"]
 
@@ -149,7 +151,7 @@ def test_history_of_a_range_in_a_busy_store_is_batched_by_its_own_revisions(watc
     stream = watched.open()
     stream.create(create(b"mine/", b"mine0", start_revision=2))
     watched.settle()
-    batches = responses(stream)[1:]
+    _confirmation, *batches = responses(stream)
     assert [len(batch.events) for batch in batches] == [1000, 1]
 
 
@@ -161,7 +163,8 @@ def test_a_batch_is_bounded_in_bytes_but_takes_whole_revisions(watched):
     stream = watched.open()
     stream.create(create(b"k", start_revision=2))
     watched.settle()
-    assert [len(batch.events) for batch in responses(stream)[1:]] == [2, 2, 1]
+    _confirmation, *batches = responses(stream)
+    assert [len(batch.events) for batch in batches] == [2, 2, 1]
 
 
 def test_on_work_is_called_when_a_watcher_starts_lagging(watched):
@@ -200,7 +203,9 @@ def test_a_step_is_bounded_for_keys_with_long_histories(watched, keys):
     stream = watched.open()
     stream.create(create(b"k", b"l", start_revision=2))
 
-    assert max(watched.hub.catch_up()) <= 2 * STEP
+    work_per_step = list(watched.hub.catch_up())
+
+    assert max(work_per_step) <= 2 * STEP
     received = [event.kv.mod_revision for response in responses(stream) for event in response.events]
     assert received == list(range(2, 2 + rounds * keys))
 
@@ -214,7 +219,9 @@ def test_few_changes_in_a_busy_store_are_found_without_reading_all_revisions(wat
 
     stream = watched.open()
     stream.create(create(b"k", b"l", start_revision=2))
-    assert sum(watched.hub.catch_up()) < 2_000
+    work = sum(watched.hub.catch_up())
+
+    assert work < 2_000
     assert sum(len(response.events) for response in responses(stream)) == 300
 
 
@@ -229,7 +236,8 @@ def test_a_small_batch_is_kept_while_other_watchers_are_served(watched):
     for stream in streams:
         stream.create(create(b"", b"\0", start_revision=2, filters=[NO_DELETE]))
         stream.create(create(b"r", b"s" * 9, start_revision=2))
-    for _ in islice(watched.hub.catch_up(100), 0, None, 100):
+    every_hundredth_step = islice(watched.hub.catch_up(budget=100), 0, None, 100)
+    for _ in every_hundredth_step:
         check_hub(watched.hub)
         held = sum(watcher.batch_bytes for stream in streams for watcher in stream.watchers.values())
         assert held < BYTES_PER_RESPONSE
@@ -276,7 +284,7 @@ def test_a_watcher_keeps_its_start_revision_when_a_snapshot_is_installed(watched
     for key, record in leader.backend.scan(Bucket.KEY):
         watched.backend.put(Bucket.KEY, key, record)
     watched.store.adopt(leader.store)
-    watched.hub.revisions_skipped(2)
+    watched.hub.revisions_skipped(first=2)
     watched.settle()
 
     for _ in range(3):

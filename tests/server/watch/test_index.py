@@ -41,9 +41,9 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
         check_watcher_index(index)
 
         key = rng.choice(KEYS)
-        assert sorted(one for group in index.matching(key) for one in group) == [
-            one for one in sorted(watchers) if wants(key, *watchers[one])
-        ]
+        found = [watcher for group in index.matching(key) for watcher in group]
+        expected = [watcher for watcher, key_range in watchers.items() if wants(key, *key_range)]
+        assert sorted(found) == sorted(expected)
 
         # `may_match` is a quick check for several keys. It must never miss a match, and is exact for a single key.
         keys = rng.sample(KEYS, rng.choice((1, 3)))

@@ -121,7 +121,7 @@ class Simulation:
             else:
                 key = free.pop(self.random.randrange(len(free)))
                 value = b"v" * self.random.choice([1, 90])
-                store.put(key, value, 0)
+                store.put(key, value, lease=0)
                 self.reference.put(key, value)
 
         store.commit()

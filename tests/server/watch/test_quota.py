@@ -1,6 +1,6 @@
 """The quota that the watch streams of one connection share. `test_model.py` shows that it loses no event.
 
-`WatchedStore` is an in-memory store with a watch hub. `stream.create(create(key))` starts a watcher, and `responses`
+`WatchedStore` is an in-memory store with watchers. `stream.create(create(key))` starts a watcher, and `responses`
 empties a stream's queue, as a client that reads does.
 """
 
@@ -16,7 +16,8 @@ def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypat
     monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 100_000)
     watched = WatchedStore()
     quota = WatchQuota()
-    *_, healthy = streams = [watched.open(quota) for _ in range(20)]
+    streams = [watched.open(quota) for _ in range(20)]
+    healthy = streams[-1]
     for stream in streams:
         stream.create(create(b"key"))
         responses(stream)

@@ -1,6 +1,6 @@
 """One stream: its bounded queue, fragments, progress.
 
-`watched` is an in-memory store with a watch hub. It starts at revision 1, and each `put` commits and publishes one
+`watched` is an in-memory store with watchers. It starts at revision 1, and each `put` commits and publishes one
 revision. `open` returns a client's stream, on which `stream.create(create(key, range_end))` starts a watcher and queues
 a confirmation. A stream is full at `QUEUE_RESPONSES` (128) responses or 8 MiB. Watchers that have fallen behind, or
 start at an old revision, get their events only when the test calls `settle`.
@@ -89,7 +89,8 @@ def test_streams_that_wait_with_the_same_event_share_it(watched):
     for stream in streams:
         stream.create(create(b"k"))
     watched.put(b"k", b"v" * 100_000)
-    assert len({id(events[0]) for stream in streams for _, events in stream.queue if events}) == 1
+    queued = [events[0] for stream in streams for _, events in stream.queue if events]
+    assert len({id(event) for event in queued}) == 1
 
 
 def test_a_queue_is_bounded_in_bytes_too(watched):
@@ -130,7 +131,7 @@ def test_every_fragment_is_below_the_limit_unless_one_event_is_not():
     stream.create(create(b"a", b"z", fragment=True))
 
     for number in range(30):
-        watched.store.put(b"k%02d" % number, b"v" * (5000 if number == 7 else number * 20), 0)
+        watched.store.put(b"k%02d" % number, b"v" * (5000 if number == 7 else number * 20), lease=0)
     watched.commit()
     stream.pop()  # the response to the create request
     sizes = []
@@ -148,7 +149,7 @@ def test_manual_progress_needs_a_watcher_and_all_of_them_synced(watched):
     """`progress` returns whether it has queued a notification, which promises that all events so far were sent."""
     watched.put(b"k")
     stream = watched.open()
-    assert not stream.progress()
+    assert not stream.progress(), "the stream has no watcher"
 
     stream.create(create(b"k"))
     assert stream.progress()
