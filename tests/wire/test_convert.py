@@ -22,9 +22,24 @@ HEADER = rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, member_id=2, revision=3, r
 
 
 def test_read_with_all_fields() -> None:
-    """The arguments of `Get` are in the order of the fields below, and its numbers differ so that a mix-up shows."""
+    """The numbers all differ, so that a mix-up of two fields shows."""
     sent = convert.request(
-        Get(b"a", b"b", 1, 2, Order.DESCEND, Target.VALUE, True, True, True, 3, 4, 5, 6), namespace=b"n/"
+        Get(
+            b"a",
+            b"b",
+            limit=1,
+            revision=2,
+            order=Order.DESCEND,
+            target=Target.VALUE,
+            serializable=True,
+            keys_only=True,
+            count_only=True,
+            min_mod_revision=3,
+            max_mod_revision=4,
+            min_create_revision=5,
+            max_create_revision=6,
+        ),
+        namespace=b"n/",
     )
 
     assert sent == rpc_pb2.RangeRequest(
@@ -52,14 +67,16 @@ def test_enums_have_the_numbers_of_the_protobuf_enums() -> None:
 
 
 def test_put_and_delete() -> None:
-    put = ops.Put(b"a", b"v", 5, True, True, True)
-    assert convert.request(put, b"n/") == rpc_pb2.PutRequest(
+    put = ops.Put(b"a", b"v", lease=5, previous=True, ignore_value=True, ignore_lease=True)
+    assert convert.request(put, namespace=b"n/") == rpc_pb2.PutRequest(
         key=b"n/a", value=b"v", lease=5, prev_kv=True, ignore_value=True, ignore_lease=True
     )
 
     # A range without an upper bound must stop at the end of the namespace. "n0" is the first key after all of "n/".
-    delete = ops.Delete(b"a", EVERYTHING, True)
-    assert convert.request(delete, b"n/") == rpc_pb2.DeleteRangeRequest(key=b"n/a", range_end=b"n0", prev_kv=True)
+    delete = ops.Delete(b"a", range_end=EVERYTHING, previous=True)
+    assert convert.request(delete, namespace=b"n/") == rpc_pb2.DeleteRangeRequest(
+        key=b"n/a", range_end=b"n0", prev_kv=True
+    )
 
 
 @pytest.mark.parametrize(
@@ -75,8 +92,8 @@ def test_put_and_delete() -> None:
 def test_condition_sets_the_operand_of_its_attribute(attribute: Attribute, field: str) -> None:
     """In protobuf, each attribute of a key is compared with a field of its own, of which exactly one must be set."""
     for operand in (b"x", b"") if attribute is Attribute.VALUE else (7, 0):
-        condition = Compare(b"a", attribute, Relation.LESS, operand, b"b")
-        [sent] = convert.request(Txn((condition,)), b"n/").compare
+        condition = Compare(b"a", attribute, Relation.LESS, operand=operand, range_end=b"b")
+        [sent] = convert.request(Txn((condition,)), namespace=b"n/").compare
         # The operand must be set explicitly even if it is 0.
         assert sent.WhichOneof("target_union") == field
         assert getattr(sent, field) == operand
@@ -114,7 +131,7 @@ def test_results_of_a_transaction_are_in_order() -> None:
 
 def test_keys_of_a_lease_outside_of_the_namespace_are_left_out() -> None:
     response = rpc_pb2.LeaseTimeToLiveResponse(ID=1, TTL=2, grantedTTL=3, keys=[b"n/a", b"other", b"n/"])
-    assert convert.lease_info(response, b"n/").keys == (b"a", b"")
+    assert convert.lease_info(response, namespace=b"n/").keys == (b"a", b"")
     assert convert.lease_info(response).keys == (b"n/a", b"other", b"n/")
 
     # The server reports a lease that does not exist with a TTL of -1.

@@ -141,9 +141,12 @@ def test_wrong_password_does_not_cause_a_new_login() -> None:
 
 
 def test_timeouts() -> None:
-    """A read that misses its deadline (code 4) and a write that was never sent are plain timeouts: nothing changed."""
-    assert type(error_mapping.error(Status(4, "Deadline Exceeded"), write=False)) is errors.CallTimeout
-    assert type(error_mapping.error(error_mapping.CONNECT_TIMED_OUT, write=True, sent=False)) is errors.CallTimeout
+    """A read that misses its deadline and a write that was never sent are plain timeouts: nothing changed."""
+    late_read = error_mapping.error(Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded"), write=False)
+    assert type(late_read) is errors.CallTimeout
+
+    unsent_write = error_mapping.error(error_mapping.CONNECT_TIMED_OUT, write=True, sent=False)
+    assert type(unsent_write) is errors.CallTimeout
 
 
 def test_only_failed_connections_count_as_not_reached() -> None:
@@ -167,7 +170,7 @@ def test_certificate_errors_are_permanent() -> None:
 
 def test_every_declared_status_is_translated() -> None:
     """A new status in `coord._wire.statuses` must not fall through to "unknown outcome"."""
-    # Only the codes UNAVAILABLE and CANCELLED may stand for a request that was interrupted.
+    # Of these statuses, only those with the codes UNAVAILABLE and CANCELLED may stand for an interrupted request.
     for name, status in vars(statuses).items():
         if isinstance(status, Status) and status.code not in (statuses.UNAVAILABLE, statuses.CANCELLED):
             assert not error_mapping.lookup(status).maybe_applied, name
