@@ -46,7 +46,7 @@ class ManualDriver:
     def session(self, ttl: float = 10) -> Session:
         """Return a live session, completing its grant if necessary."""
         got: list[Outcome] = []
-        self.keeper.request_session(ttl, got.append)
+        self.keeper.request_session(ttl=ttl, callback=got.append)
         if not got:
             self.poll()
         if not got:

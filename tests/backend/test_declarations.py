@@ -6,8 +6,10 @@ error, and `due_in()` is the time until its next work. `DONE` is a successful tr
 is answered with the remaining TTL.
 
 `declare(key, value, ttl)` returns a declaration, whose `lease` is set once the latest value is stored. `grant_lease`
-and `next_put` assert that the keeper requests a lease or a put, and `stored_declaration` completes both for the key
-"k". A put that ended with `OutcomeUnknown` may still be applied until `SERVER_REQUEST_TIMEOUT` after its deadline.
+and `answer_put` assert that the keeper requests a lease or a put, and respond. `next_put` only returns the request and
+its operation. `stored_declaration` declares the key "k" with a TTL of 10 s, and completes its grant and its put.
+
+A put that ended with `OutcomeUnknown` may still be applied until `SERVER_REQUEST_TIMEOUT` after its deadline.
 `withdraw(value)` puts a final value before the deletion, so that watchers can tell it from a crash.
 """
 
@@ -23,13 +25,14 @@ from coord._core.log_queue import log_queue
 from coord._core.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
 from coord.errors import (
     ClosedError,
+    CoordError,
     LeaseNotFound,
     OutcomeUnknown,
     PermissionDenied,
     SpaceExceeded,
     Unavailable,
 )
-from coord.ops import Attribute, Delete, Put
+from coord.ops import Attribute, Compare, Delete, Put
 from tests.backend.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
 from tests.support.waiting import PATIENCE
 
@@ -37,7 +40,7 @@ from tests.support.waiting import PATIENCE
 def grant_lease(driver: ManualDriver) -> int:
     """Grant the pending request for a lease, and return the lease's ID."""
     request = driver.take(Grant)
-    driver.answer(request, LeaseGrant(request.lease, request.ttl))
+    driver.answer(request, LeaseGrant(request.lease, ttl=request.ttl))
     lease: int = request.lease
     return lease
 
@@ -50,40 +53,53 @@ def next_put(driver: ManualDriver) -> tuple[Commit, Put]:
     return commit, op
 
 
+def answer_put(driver: ManualDriver, result: TxnResult | None = None, error: CoordError | None = None) -> None:
+    """Give the keeper's next request, which must be a put, its result or an error."""
+    commit, _ = next_put(driver)
+    driver.answer(commit, result, error)
+
+
 def stored_declaration(driver: ManualDriver, value: bytes = b"1") -> Declaration:
     """Declare the key "k", and complete its grant and its put."""
-    declaration = driver.keeper.declare(b"k", value, 10)
+    declaration = driver.keeper.declare(b"k", value, ttl=10)
     grant_lease(driver)
     commit, _ = next_put(driver)
     driver.answer(commit, DONE)
     return declaration
 
 
+def revision_condition(deletion: Commit) -> Compare:
+    """Return the deletion's condition that the key's revision is below its `operand`."""
+    _on_lease, on_revision = deletion.txn.compares
+    return on_revision
+
+
 def test_a_new_lease_is_requested_if_a_put_finds_none() -> None:
     driver = ManualDriver()
-    session = driver.session(10)
-    driver.keeper.declare(b"k", b"1", 10)
+    session = driver.session(ttl=10)
+    driver.keeper.declare(b"k", b"1", ttl=10)
 
     commit, _ = next_put(driver)
     driver.answer(commit, error=LeaseNotFound("gone"))
     assert session.cause == "expired"
 
     fresh = grant_lease(driver)
-    assert next_put(driver)[1].lease == fresh
+    _, put = next_put(driver)
+    assert put.lease == fresh
 
 
 def test_failed_puts_are_repeated() -> None:
     """Neither error is permanent, so the declaration reports none, and the put is sent again after a pause."""
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration = driver.keeper.declare(b"k", b"1", ttl=10)
     grant_lease(driver)
 
     for error in (Unavailable("down"), SpaceExceeded("full", code=8, text="full")):
-        driver.answer(next_put(driver)[0], error=error)
+        answer_put(driver, error=error)
         assert declaration.error is None
         driver.clock.advance(1)
 
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
     assert declaration.lease is not None
 
 
@@ -103,10 +119,10 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
         driver.answer(driver.take(Grant), error=FULL)
         driver.clock.advance(2)
     grant_lease(driver)
-    driver.answer(next_put(driver)[0], error=FULL)
+    answer_put(driver, error=FULL)
     driver.clock.advance(2)
 
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
 
     log_queue.flush(PATIENCE)
     assert [record.getMessage() for record in caplog.records] == [
@@ -118,7 +134,7 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
 def test_refused_grants_are_repeated_with_pauses() -> None:
     """Regression: without backoff, a single registration with an outdated password saturated an etcd server."""
     driver = ManualDriver()
-    driver.keeper.declare(b"k", b"1", 10)
+    driver.keeper.declare(b"k", b"1", ttl=10)
     begun = driver.clock.now()
 
     for _ in range(20):
@@ -134,19 +150,19 @@ def test_a_refused_grant_is_reported_to_callers_and_repeated_for_a_declared_key(
     again for the key.
     """
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration = driver.keeper.declare(b"k", b"1", ttl=10)
     reported: list[object] = []
     driver.poll()
-    driver.keeper.request_session(10, reported.append)
+    driver.keeper.request_session(ttl=10, callback=reported.append)
 
     refusal = PermissionDenied("no", code=7, text="no")
     driver.answer(driver.take(Grant), error=refusal)
     assert reported == [refusal]
-    assert driver.keeper.last_error(10) is refusal
+    assert driver.keeper.last_error(ttl=10) is refusal
 
     driver.clock.advance(1)
     lease = grant_lease(driver)
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
     assert declaration.lease == lease
     assert reported == [refusal]
 
@@ -156,14 +172,14 @@ def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arri
     exactly once more, when that danger has passed.
     """
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"old", 10)
+    declaration = driver.keeper.declare(b"k", b"old", ttl=10)
     grant_lease(driver)
 
     lost, _ = next_put(driver)
     driver.answer(lost, error=OutcomeUnknown("lost"))
 
     declaration.update(b"new")
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
     assert declaration.lease is not None
 
     # Answer every request until the lost put can no longer arrive, and collect the puts.
@@ -187,12 +203,12 @@ def test_the_latest_value_is_put_again_when_an_unanswered_put_can_no_longer_arri
 
 def test_a_permanent_refusal_is_reported_and_the_put_is_not_repeated() -> None:
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration = driver.keeper.declare(b"k", b"1", ttl=10)
     reported: list[Any] = []
     declaration.subscribe(lambda: reported.append(declaration.error))
     grant_lease(driver)
 
-    driver.answer(next_put(driver)[0], error=PermissionDenied("no", code=7, text="no"))
+    answer_put(driver, error=PermissionDenied("no", code=7, text="no"))
     assert isinstance(declaration.error, PermissionDenied)
     assert isinstance(reported[-1], PermissionDenied)
 
@@ -202,7 +218,8 @@ def test_a_permanent_refusal_is_reported_and_the_put_is_not_repeated() -> None:
     # A new value gets a new attempt.
     declaration.update(b"2")
     assert declaration.error is None
-    assert next_put(driver)[1].value == b"2"
+    _, put = next_put(driver)
+    assert put.value == b"2"
 
 
 def test_withdrawing_deletes_only_our_own_key() -> None:
@@ -217,7 +234,7 @@ def test_withdrawing_deletes_only_our_own_key() -> None:
     declaration.withdraw()
 
     commit = driver.take(Commit)
-    compare = commit.txn.compares[0]
+    compare, _on_revision = commit.txn.compares
     assert compare.key == b"k"
     assert compare.attribute == Attribute.LEASE
     assert compare.operand == lease
@@ -238,7 +255,7 @@ def test_withdrawing_deletes_only_our_own_key() -> None:
 
 def test_withdrawing_a_key_that_was_never_put_ends_immediately() -> None:
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration = driver.keeper.declare(b"k", b"1", ttl=10)
     declaration.withdraw()
     driver.poll()
     assert declaration.stage is Stage.ENDED
@@ -249,7 +266,7 @@ def test_the_deletion_is_repeated_after_an_unanswered_put() -> None:
     does not end the declaration.
     """
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration = driver.keeper.declare(b"k", b"1", ttl=10)
     grant_lease(driver)
 
     lost, _ = next_put(driver)
@@ -265,7 +282,9 @@ def test_the_deletion_is_repeated_after_an_unanswered_put() -> None:
             driver.requests.remove(request)
             if isinstance(request, Commit):
                 assert request.sent >= lost.deadline + SERVER_REQUEST_TIMEOUT
-            driver.answer(request, DONE if isinstance(request, Commit) else 10)
+                driver.answer(request, DONE)
+            else:
+                driver.answer(request, 10)  # a renewal
         due = driver.due_in()
         driver.clock.advance(max(0.0, due or 0.0))
 
@@ -276,7 +295,7 @@ def test_closing_ends_declarations_and_revokes() -> None:
     reported: list[Stage] = []
     declaration.subscribe(lambda: reported.append(declaration.stage))
 
-    driver.keeper.close(driver.clock.now() + 1)
+    driver.keeper.close(deadline=driver.clock.now() + 1)
     assert declaration.stage is Stage.ENDED
     assert isinstance(declaration.error, ClosedError)
     assert reported == [Stage.ENDED]
@@ -285,12 +304,12 @@ def test_closing_ends_declarations_and_revokes() -> None:
     assert driver.keeper.closed
 
     with pytest.raises(ClosedError):
-        driver.keeper.declare(b"k", b"1", 10)
+        driver.keeper.declare(b"k", b"1", ttl=10)
 
 
 def test_only_one_request_is_in_flight() -> None:
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"old", 10)
+    declaration = driver.keeper.declare(b"k", b"old", ttl=10)
     grant_lease(driver)
     first, _ = next_put(driver)
 
@@ -314,35 +333,39 @@ def test_the_additional_put_is_repeated_if_it_fails() -> None:
     overwritten it. That put fails, and is repeated until it succeeds.
     """
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"old", 60)
+    declaration = driver.keeper.declare(b"k", b"old", ttl=60)  # no renewal is due during the test
     grant_lease(driver)
 
     lost, _ = next_put(driver)
     driver.answer(lost, error=OutcomeUnknown("lost"))
 
     driver.clock.advance(1)
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
 
     # Once the lost put can no longer arrive, the keeper puts the value once more.
     driver.clock.move_to(lost.deadline + SERVER_REQUEST_TIMEOUT)
-    driver.answer(next_put(driver)[0], error=Unavailable("down"))
+    answer_put(driver, error=Unavailable("down"))
     assert declaration.lease is not None
 
     driver.clock.advance(1)
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
     driver.clock.advance(1)
     assert not driver.poll()
 
 
 def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None:
-    """The key is withdrawn and declared again, and the old deletion gets no response. It requires that the key is no
-    newer than the old put, so it is harmless, and the new value need not be put a second time.
+    """The key is withdrawn and declared again, and the old deletion gets no response. The new put waits only until that
+    failure is reported, and is sent only once.
+
+    That is safe because the deletion is conditional. No server executes it here, so the test checks its condition on
+    the key's revision.
     """
     driver = ManualDriver()
     stored_declaration(driver).withdraw()
     deletion = driver.take(Commit)
 
-    fresh = driver.keeper.declare(b"k", b"2", 60)
+    # With another TTL, the key gets a new lease. It outlasts the 20 s below without a renewal.
+    fresh = driver.keeper.declare(b"k", b"2", ttl=60)
     grant_lease(driver)
     assert not driver.poll(), "the deletion in flight might be executed after the put"
 
@@ -353,13 +376,14 @@ def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None
     driver.answer(commit, DONE)
     assert fresh.lease is not None
 
+    # Even when the deletion can no longer arrive, the value is not put again.
     driver.clock.advance(20)
     assert not [request for request in driver.poll() if isinstance(request, Commit)]
 
-    compare = deletion.txn.compares[1]
+    compare = revision_condition(deletion)
     assert compare.key == b"k"
     assert compare.attribute == Attribute.MOD
-    assert compare.operand == DONE.header.revision + 1, "a deletion that arrives late finds a later revision"
+    assert compare.operand == DONE.header.revision + 1, "the deletion must not match a newer key"
 
 
 def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
@@ -367,9 +391,9 @@ def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
     lease, that is our unanswered put, and it is sent again for revisions below 10.
     """
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
+    declaration = driver.keeper.declare(b"k", b"1", ttl=10)
     lease = grant_lease(driver)
-    driver.answer(next_put(driver)[0], error=OutcomeUnknown("lost"))
+    answer_put(driver, error=OutcomeUnknown("lost"))
     declaration.withdraw()
 
     # The deletion fails, because the unanswered put was applied at revision 9.
@@ -377,7 +401,7 @@ def test_the_deletion_is_repeated_if_it_finds_an_unanswered_put() -> None:
     driver.answer(driver.take(Commit), TxnResult(Header(revision=9), False, (RangeResult(Header(), (found,)),)))
 
     second = driver.take(Commit)
-    assert second.txn.compares[1].operand == 10
+    assert revision_condition(second).operand == 10
     assert declaration.stage is Stage.WITHDRAWN
 
 
@@ -387,8 +411,9 @@ def test_a_key_declared_again_before_its_deletion_was_sent_is_overwritten() -> N
     """
     driver = ManualDriver()
     stored_declaration(driver).withdraw()
-    driver.keeper.declare(b"k", b"2", 10)
-    assert next_put(driver)[1].value == b"2"
+    driver.keeper.declare(b"k", b"2", ttl=10)
+    _, put = next_put(driver)
+    assert put.value == b"2"
 
 
 def test_a_deletion_that_is_refused_permanently_is_not_repeated() -> None:
@@ -408,7 +433,7 @@ def test_there_is_no_busy_loop_while_a_session_is_requested() -> None:
 
     # The renewal finds the lease expired, so the keeper requests a new one.
     driver.clock.advance(5)
-    driver.answer(driver.take(Renew), 0)
+    driver.answer(driver.take(Renew), result=0)
     grant = driver.take(Grant)
 
     declaration.update(b"2")
@@ -416,8 +441,9 @@ def test_there_is_no_busy_loop_while_a_session_is_requested() -> None:
     due = driver.due_in()
     assert due is None or due > 0
 
-    driver.answer(grant, LeaseGrant(grant.lease, grant.ttl))
-    assert next_put(driver)[1].value == b"2"
+    driver.answer(grant, LeaseGrant(grant.lease, ttl=grant.ttl))
+    _, put = next_put(driver)
+    assert put.value == b"2"
 
 
 def key_found(value: bytes, lease: int, revision: int) -> TxnResult:
@@ -438,12 +464,12 @@ def test_the_key_is_deleted_after_its_final_value_was_put() -> None:
     driver.clock.advance(1)
     again, put = next_put(driver)
     assert put.value == b"bye"
-    driver.answer(again, key_found(b"bye", lease, 8))
+    driver.answer(again, key_found(b"bye", lease, revision=8))
 
     # The retry found the final value at revision 8, so the deletion accepts revisions below 9.
     deletion = driver.take(Commit)
     assert isinstance(deletion.txn.then[0], Delete)
-    assert deletion.txn.compares[1].operand == 9, "the first put was executed"
+    assert revision_condition(deletion).operand == 9
     driver.answer(deletion, DONE)
     assert declaration.stage is Stage.ENDED
 
@@ -458,27 +484,28 @@ def test_a_final_value_that_was_overwritten_is_put_again() -> None:
     assert lease is not None
 
     declaration.withdraw(b"bye")
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
 
     # The deletion finds another value.
-    driver.answer(driver.take(Commit), key_found(b"late update", lease, 9))
+    driver.answer(driver.take(Commit), key_found(b"late update", lease, revision=9))
     again, put = next_put(driver)
     assert put.value == b"bye"
 
-    driver.answer(again, key_found(b"a later one", lease, 11))
-    assert next_put(driver)[1].value == b"bye", "the key has another value again"
+    driver.answer(again, key_found(b"a later one", lease, revision=11))
+    _, put = next_put(driver)
+    assert put.value == b"bye", "the key has another value again"
 
 
 @pytest.mark.parametrize("error", [LeaseNotFound("gone", code=5, text="gone"), PermissionDenied("no", code=7, text="")])
-def test_the_key_is_deleted_if_its_final_value_cannot_be_put(error: Exception) -> None:
+def test_the_key_is_deleted_if_its_final_value_cannot_be_put(error: CoordError) -> None:
     driver = ManualDriver()
     declaration = stored_declaration(driver)
 
     declaration.withdraw(b"bye")
-    final_value, _ = next_put(driver)
-    driver.keeper.on_done(final_value, None, error, driver.clock.now())  # type: ignore[arg-type]  # both are CoordErrors
+    answer_put(driver, error=error)
 
-    assert isinstance(driver.take(Commit).txn.then[0], Delete)
+    deletion = driver.take(Commit)
+    assert isinstance(deletion.txn.then[0], Delete)
 
 
 def test_closing_waits_for_final_values() -> None:
@@ -488,7 +515,7 @@ def test_closing_waits_for_final_values() -> None:
     declaration.withdraw(b"bye")
     final_value, _ = next_put(driver)
 
-    driver.keeper.close(driver.clock.now() + 1)
+    driver.keeper.close(deadline=driver.clock.now() + 1)
     assert not driver.poll(), "nothing is revoked yet"
 
     driver.answer(final_value, DONE)
@@ -506,7 +533,7 @@ def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
     declaration.withdraw(b"bye")
     final_value, _ = next_put(driver)
 
-    driver.keeper.close(driver.clock.now() + 1)
+    driver.keeper.close(deadline=driver.clock.now() + 1)
     driver.answer(final_value, error=Unavailable("down"))
     assert not driver.keeper.closed
     assert driver.due_in() == pytest.approx(0.1), "the final value is put again"
@@ -518,13 +545,11 @@ def test_closing_waits_for_final_values_for_half_of_its_time() -> None:
 
 
 def test_updates_are_put_at_their_pace_and_the_latest_value_wins() -> None:
-    """The last argument of `declare` is the pace: at least 2 s between two puts. `driver.wakes` counts how often the
-    keeper is woken.
-    """
+    """With `pace=2.0`, two puts are at least 2 s apart. `driver.wakes` counts how often the keeper is woken."""
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"0", 10, 2.0)
+    declaration = driver.keeper.declare(b"k", b"0", ttl=10, pace=2.0)
     grant_lease(driver)
-    driver.answer(next_put(driver)[0], DONE)
+    answer_put(driver, DONE)
 
     wakes = driver.wakes
     for number in range(1000):
@@ -551,4 +576,5 @@ def test_updates_are_put_at_their_pace_and_the_latest_value_wins() -> None:
 
     driver.clock.advance(0.1)
     declaration.withdraw(b"bye")
-    assert next_put(driver)[1].value == b"bye", "a final value does not wait"
+    _, put = next_put(driver)
+    assert put.value == b"bye", "a final value does not wait"

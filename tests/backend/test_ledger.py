@@ -1,9 +1,9 @@
-"""The keeper's ledger never drops a ticket while its key may exist.
+"""The keeper's ledger tracks each key until it is deleted or its lease is gone, and reuses keys where that is safe.
 
 A ticket records one key of a lock, an election or a queue. The tests play the caller: `begin_creation` says that the
 key's creation was sent, and `end_creation` that it was answered. `release(ticket, time)` lets the keeper delete the key
 from that time on, and `deleted` says that the caller's own deletion was acknowledged. The ticket's owner is NOBODY once
-it is dropped. With `again=True`, a ticket may reuse an earlier key; `next_key` returns the key that such a ticket gets.
+it is dropped. With `again=True`, a ticket may reuse an earlier key; `next_key` creates one and returns its key.
 
 The keeper is the client's background worker, and `ManualDriver` plays its clock and its server. `take(kind)` asserts
 that a request of that kind is pending and returns it, `answer` gives it a result or an error, and `wakes` counts how
@@ -32,12 +32,12 @@ class Guard:
 def created_ticket(driver: ManualDriver, name: bytes = b"n") -> Ticket:
     """Return a ticket whose creation was acknowledged."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(), name)
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
     return ticket
 
 
-def deleted(commit: Commit) -> list[bytes]:
+def deleted_keys(commit: Commit) -> list[bytes]:
     return [op.key for op in commit.txn.then if isinstance(op, Delete)]
 
 
@@ -61,10 +61,10 @@ def deletions_during(driver: ManualDriver, seconds: float) -> list[Commit]:
 def used_ticket(driver: ManualDriver) -> Ticket:
     """Return a ticket whose creation and deletion were each sent once and acknowledged."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
     return ticket
 
 
@@ -76,29 +76,40 @@ def next_key(driver: ManualDriver) -> bytes:
 def test_a_key_is_reused_if_all_requests_about_it_were_answered() -> None:
     """`used_ticket` creates and deletes a key, with a response to both, so no late request can affect its next user."""
     driver = ManualDriver()
+    ledger = driver.keeper.ledger
+
+    # The second use gets the key of the first, and makes it available again.
     first = used_ticket(driver)
-    assert used_ticket(driver).key == first.key
-
-    assert driver.keeper.ledger.new_ticket(driver.session(), b"n").key != first.key, "only if the caller allows it"
-    assert driver.keeper.ledger.new_ticket(driver.session(), b"other", again=True).key.startswith(b"other/")
-
-    second = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
+    second = used_ticket(driver)
     assert second.key == first.key
-    assert next_key(driver) != first.key, "two calls never have the same key"
+
+    # A caller that does not allow reuse gets a new key, and so does one with another name.
+    without_reuse = ledger.new_ticket(driver.session(), b"n", again=False)
+    assert without_reuse.key != first.key
+    other_name = ledger.new_ticket(driver.session(), b"other", again=True)
+    assert other_name.key.startswith(b"other/")
+
+    # The key is still available. Once a ticket has taken it, the next one cannot.
+    third = ledger.new_ticket(driver.session(), b"n", again=True)
+    assert third.key == first.key
+    concurrent = ledger.new_ticket(driver.session(), b"n", again=True)
+    assert concurrent.key != first.key
 
 
 def test_a_key_is_not_reused_if_a_creation_may_arrive_late() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
 
-    for _ in range(2):  # the first never gets a response
-        driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    # The creation is sent twice, and only the second one gets a response.
+    for _ in range(2):
+        driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
 
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
 
-    deletions_during(driver, 60)
+    # Let the keeper finish its own deletions.
+    deletions_during(driver, seconds=60)
     assert ticket.owner is TicketOwner.NOBODY
     assert next_key(driver) != ticket.key
 
@@ -108,11 +119,12 @@ def test_a_key_is_not_reused_if_the_keeper_deleted_it() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
 
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)  # the caller's deletion is interrupted
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)  # the caller's deletion is interrupted
 
-    deletions_during(driver, 60)
+    # Let the keeper finish its own deletions.
+    deletions_during(driver, seconds=60)
     assert ticket.owner is TicketOwner.NOBODY
     assert next_key(driver) != ticket.key
 
@@ -121,16 +133,17 @@ def test_a_key_that_two_threads_released_is_not_reused() -> None:
     """Each of the two deletions would make the key available again, and two callers would hold one lock."""
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
 
     for _ in range(2):
-        assert driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+        must_delete = driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+        assert must_delete
 
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
     assert next_key(driver) != ticket.key, "the other deletion may still arrive"
 
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
     assert next_key(driver) != ticket.key
 
 
@@ -139,15 +152,15 @@ def test_the_keeper_does_not_delete_a_key_that_has_just_become_reusable() -> Non
     driver = ManualDriver()
     ledger = driver.keeper.ledger
     ticket = ledger.new_ticket(driver.session(), b"n", again=True)
-    ledger.begin_creation(ticket, driver.clock.now() + 5)
+    ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     ledger.end_creation(ticket)
-    ledger.release(ticket, driver.clock.now())
+    ledger.release(ticket, delete_at=driver.clock.now())
 
     # The caller's deletion is acknowledged just after the keeper has copied its list.
     class Interleaved(dict[bytes, Ticket]):
         def values(self) -> Any:
             copied = list(super().values())
-            ledger.deleted(ticket, driver.clock.now())
+            ledger.deleted(ticket, sent=driver.clock.now())
             return copied
 
     ledger._deleting = Interleaved(ledger._deleting)
@@ -172,7 +185,7 @@ def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
     """Eight deletions in a row fail. The pause before the next one doubles from 0.1 s up to 2 s."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
-    driver.keeper.ledger.release(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now())
 
     pauses = []
     for _ in range(8):
@@ -189,18 +202,19 @@ def test_a_deletion_without_a_result_is_requested_again() -> None:
     """The first deletion gets neither a result nor an error, even after its deadline."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
-    driver.keeper.ledger.release(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now())
 
     forgotten = driver.take(Commit)
     driver.clock.move_to(forgotten.deadline + 1.01)
-    assert deleted(driver.take(Commit)) == [ticket.key]
+    repeated = driver.take(Commit)
+    assert deleted_keys(repeated) == [ticket.key]
 
 
 def ticket_with_late_creation(driver: ManualDriver) -> Ticket:
     """Return a deleted ticket whose creation may still be executed by a server that was frozen."""
-    ticket = driver.keeper.ledger.new_ticket(driver.session(60), b"n")
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+    ticket = driver.keeper.ledger.new_ticket(driver.session(ttl=60), b"n")
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 1)
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
 
     driver.clock.advance(1 + SERVER_REQUEST_TIMEOUT)
     driver.answer(driver.take(Commit), error=OutcomeUnknown("frozen"))
@@ -220,13 +234,13 @@ def test_the_key_of_a_creation_that_a_frozen_server_executes_late_is_deleted() -
     assert not driver.keeper.tickets
 
     began = driver.clock.now()
-    commits = deletions_during(driver, 600)
+    commits = deletions_during(driver, seconds=600)
 
-    assert {key for commit in commits for key in deleted(commit)} == {ticket.key}
+    assert {key for commit in commits for key in deleted_keys(commit)} == {ticket.key}
     assert commits[0].sent <= began + 0.2
     assert commits[-1].sent >= began + 200, "a member may be frozen for long without being noticed"
     assert len(commits) <= 10
-    assert not deletions_during(driver, 3600)
+    assert not deletions_during(driver, seconds=3600)
 
 
 def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
@@ -235,7 +249,7 @@ def test_no_deletion_is_repeated_after_the_lease_is_gone() -> None:
     """
     driver = ManualDriver()
     ticket_with_late_creation(driver).session.mark_lost("expired")
-    assert not deletions_during(driver, 600)
+    assert not deletions_during(driver, seconds=600)
 
 
 def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted() -> None:
@@ -245,14 +259,14 @@ def test_the_key_of_a_creation_that_arrives_after_its_deletion_is_soon_deleted()
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
 
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
     began = driver.clock.now()
 
     driver.keeper.ledger.deleted(ticket, began)
 
     # The creation was never answered, so the keeper keeps deleting the key.
-    commits = deletions_during(driver, 30)
+    commits = deletions_during(driver, seconds=30)
     assert commits[0].sent <= began + 0.2
     assert len(commits) <= 7
 
@@ -265,17 +279,17 @@ def test_the_response_to_a_second_creation_does_not_settle_the_first() -> None:
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
 
     # Two creations are sent, and only the second is answered.
-    first = driver.clock.now() + 5
-    driver.keeper.ledger.begin_creation(ticket, first)
+    first_deadline = driver.clock.now() + 5
+    driver.keeper.ledger.begin_creation(ticket, give_up=first_deadline)
     driver.clock.advance(1)
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
     driver.keeper.ledger.end_creation(ticket)
 
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
 
-    commits = deletions_during(driver, 30)
-    assert commits[-1].sent >= first + SERVER_REQUEST_TIMEOUT
+    commits = deletions_during(driver, seconds=30)
+    assert commits[-1].sent >= first_deadline + SERVER_REQUEST_TIMEOUT
     assert ticket.owner is TicketOwner.NOBODY
 
 
@@ -285,7 +299,9 @@ def limited_ticket(driver: ManualDriver, seconds: float) -> tuple[Ticket, Guard,
     guard = Guard()
     reported: list[str] = []
     driver.keeper.ledger.hold(ticket, guard)
-    assert driver.keeper.ledger.limit(ticket, driver.clock.now() + seconds, lambda: reported.append("over"))
+    assert driver.keeper.ledger.limit(
+        ticket, expires_at=driver.clock.now() + seconds, on_expiry=lambda: reported.append("over")
+    )
     return ticket, guard, reported
 
 
@@ -294,9 +310,11 @@ def test_a_limit_cannot_be_extended_after_it_has_passed() -> None:
     be deleting the key.
     """
     driver = ManualDriver()
-    ticket, _guard, _reported = limited_ticket(driver, 3)
+    ticket, _guard, _reported = limited_ticket(driver, seconds=3)
     driver.clock.advance(3)
-    assert not driver.keeper.ledger.limit(ticket, driver.clock.now() + 10, lambda: None)
+
+    accepted = driver.keeper.ledger.limit(ticket, expires_at=driver.clock.now() + 10, on_expiry=lambda: None)
+    assert not accepted
 
 
 def test_releasing_a_ticket_removes_its_limit() -> None:
@@ -304,14 +322,16 @@ def test_releasing_a_ticket_removes_its_limit() -> None:
     callback, and it cannot get a new limit.
     """
     driver = ManualDriver()
-    ticket, _guard, reported = limited_ticket(driver, 3)
+    ticket, _guard, reported = limited_ticket(driver, seconds=3)
 
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
 
-    assert not deletions_during(driver, 10)
+    assert not deletions_during(driver, seconds=10)
     assert reported == []
-    assert not driver.keeper.ledger.limit(ticket, driver.clock.now() + 10, lambda: None)
+
+    accepted = driver.keeper.ledger.limit(ticket, expires_at=driver.clock.now() + 10, on_expiry=lambda: None)
+    assert not accepted
 
 
 def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
@@ -321,7 +341,7 @@ def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
     driver = ManualDriver()
     ticket = created_ticket(driver)
 
-    driver.keeper.lose(ticket.session, "history")
+    driver.keeper.lose(ticket.session, cause="history")
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     assert driver.keeper.tickets == [ticket]
 
@@ -335,7 +355,7 @@ def test_deletions_are_sent_in_batches() -> None:
     tickets = [created_ticket(driver) for _ in range(BATCH_LIMIT + 3)]
 
     for ticket in tickets:
-        driver.keeper.ledger.release(ticket, driver.clock.now())
+        driver.keeper.ledger.release(ticket, delete_at=driver.clock.now())
 
     sizes = [len(request.txn.then) for request in driver.poll() if isinstance(request, Commit)]
     assert sizes == [BATCH_LIMIT, 3]
@@ -345,9 +365,9 @@ def test_closing_revokes_leases_instead_of_deleting_keys() -> None:
     """A deletion is due when the keeper is closed. The revocation removes the key too, and is the only request."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
-    driver.keeper.ledger.release(ticket, driver.clock.now())
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now())
 
-    driver.keeper.close(driver.clock.now() + 1)
+    driver.keeper.close(deadline=driver.clock.now() + 1)
     requests = driver.poll()
     assert [type(request) for request in requests] == [Revoke]
 
@@ -369,24 +389,22 @@ def test_acknowledged_releases_do_not_wake_the_keeper_each_time() -> None:
 
     for _ in range(10):
         ticket = driver.keeper.ledger.new_ticket(session, b"n")
-        driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
+        driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
         driver.keeper.ledger.end_creation(ticket)
-        driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-        driver.keeper.ledger.deleted(ticket, driver.clock.now())
+        driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+        driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
 
     assert driver.wakes == woken + 1
 
 
 def test_a_release_that_is_not_acknowledged_wakes_the_keeper_in_time() -> None:
-    """The keeper sleeps until its next renewal, in 5 s. It must be woken to plan the deletion that it takes over in 1
-    s.
-    """
+    """The keeper sleeps until its next renewal, in 5 s. It must be woken to plan the deletion that is due in 1 s."""
     driver = ManualDriver()
     ticket = created_ticket(driver)
     asleep_until = driver.keeper.next_wake()
     woken = driver.wakes
 
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
     assert driver.wakes > woken
 
     planned = driver.keeper.next_wake()
@@ -401,12 +419,12 @@ def test_a_deletion_to_be_repeated_wakes_the_keeper_in_time() -> None:
     """
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
-    driver.keeper.ledger.begin_creation(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
     asleep_until = driver.keeper.next_wake()
     woken = driver.wakes
 
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now())
     assert driver.wakes > woken
 
     planned = driver.keeper.next_wake()
@@ -421,10 +439,11 @@ def test_a_limit_wakes_the_keeper_in_time() -> None:
     ticket = created_ticket(driver)
     guard = Guard()
     driver.keeper.ledger.hold(ticket, guard)
-    driver.keeper.next_wake()
+    driver.keeper.next_wake()  # puts the keeper to sleep
     woken = driver.wakes
 
-    assert driver.keeper.ledger.limit(ticket, driver.clock.now() + 3, lambda: None)
+    accepted = driver.keeper.ledger.limit(ticket, expires_at=driver.clock.now() + 3, on_expiry=lambda: None)
+    assert accepted
     assert driver.wakes > woken
     assert driver.keeper.next_wake() == driver.clock.now() + 3
 

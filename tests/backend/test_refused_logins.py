@@ -16,7 +16,7 @@ REFUSAL = AuthenticationFailed("wrong password")
 
 def test_no_lease_is_requested_for_a_key_that_was_withdrawn() -> None:
     driver = ManualDriver()
-    declaration = driver.keeper.declare(b"key", b"value", 10)
+    declaration = driver.keeper.declare(b"key", b"value", ttl=10)
     driver.answer(driver.take(Grant), error=REFUSAL)
 
     declaration.withdraw()
@@ -29,12 +29,12 @@ def test_no_lease_is_requested_for_a_key_that_was_withdrawn() -> None:
 def test_the_next_key_does_not_inherit_the_refusal() -> None:
     """The password may be right by the time of the second declaration, so it must not report the error of the first."""
     driver = ManualDriver()
-    first = driver.keeper.declare(b"key", b"value", 10)
+    first = driver.keeper.declare(b"key", b"value", ttl=10)
     driver.answer(driver.take(Grant), error=REFUSAL)
     first.withdraw()
     driver.poll()
 
-    second = driver.keeper.declare(b"key", b"value", 10)
+    second = driver.keeper.declare(b"key", b"value", ttl=10)
     driver.clock.advance(1)
     driver.take(Grant)
 
@@ -46,8 +46,8 @@ def test_a_refused_revocation_is_repeated_for_one_ttl() -> None:
     expires by itself, so the keeper stops.
     """
     driver = ManualDriver()
-    session = driver.session(10)
-    driver.keeper.lose(session, "history")
+    session = driver.session(ttl=10)
+    driver.keeper.lose(session, cause="history")
 
     driver.clock.advance(9)
     driver.answer(driver.take(Revoke), error=REFUSAL)

@@ -37,7 +37,7 @@ def test_a_withdrawn_request_gets_no_outcome_and_is_not_repeated() -> None:
     """
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    forget = driver.keeper.request_session(10, outcomes.append)
+    forget = driver.keeper.request_session(ttl=10, callback=outcomes.append)
     request = driver.take(Grant)
 
     forget()
@@ -52,26 +52,26 @@ def test_a_withdrawn_request_gets_no_outcome_and_is_not_repeated() -> None:
 def test_the_deadline_counts_from_when_the_request_was_sent() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
     request = driver.take(Grant)
 
     # The response to the grant takes 1 s.
     driver.clock.advance(1.0)
-    driver.answer(request, LeaseGrant(request.lease, 10))
-    session = driver.session(10)
-    assert session.remaining() == pytest.approx(10 - safety_margin(10) - 1.0)
+    driver.answer(request, LeaseGrant(request.lease, ttl=10))
+    session = driver.session(ttl=10)
+    assert session.remaining() == pytest.approx(10 - safety_margin(ttl=10) - 1.0)
 
     # The response to the renewal takes 0.75 s.
     driver.clock.advance(4.0)
     renewal = driver.take(Renew)
     driver.clock.advance(0.75)
-    driver.answer(renewal, 10)
-    assert session.remaining() == pytest.approx(10 - safety_margin(10) - 0.75)
+    driver.answer(renewal, result=10)
+    assert session.remaining() == pytest.approx(10 - safety_margin(ttl=10) - 0.75)
 
 
 def test_a_renewal_is_due_at_half_the_time_to_live() -> None:
     driver = ManualDriver()
-    driver.session(10)
+    driver.session(ttl=10)
     assert driver.due_in() == pytest.approx(5.0)
 
     driver.clock.advance(4.99)
@@ -85,7 +85,7 @@ def test_a_renewal_is_due_at_half_the_time_to_live() -> None:
 
 def test_failed_renewals_are_repeated_until_the_lease_is_lost() -> None:
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     attempts = 0
 
     # Fail every renewal.
@@ -102,7 +102,7 @@ def test_failed_renewals_are_repeated_until_the_lease_is_lost() -> None:
 
     assert attempts > 5
     assert session.cause == "unreachable"
-    assert driver.clock.now() == pytest.approx(1000 + 10 - safety_margin(10))  # the clock starts at 1000
+    assert driver.clock.now() == pytest.approx(1000 + 10 - safety_margin(ttl=10))  # the clock starts at 1000
     assert isinstance(session.loss().__cause__, Unavailable)
 
 
@@ -112,7 +112,7 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
     answered extends the lease from its own send time, and the failures of the others are ignored.
     """
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     driver.clock.advance(5.0)
 
     # Three renewals are in flight, 1.25 s apart.
@@ -125,8 +125,8 @@ def test_renewals_are_sent_next_to_a_slow_one_and_any_response_counts(answered: 
     assert all(attempt.deadline >= session.proven_until for attempt in attempts)
 
     winner = attempts.pop(answered)
-    driver.answer(winner, 10)
-    assert session.proven_until == winner.sent + 10 - safety_margin(10)
+    driver.answer(winner, result=10)
+    assert session.proven_until == winner.sent + 10 - safety_margin(ttl=10)
 
     for attempt in attempts:
         driver.answer(attempt, error=Unavailable("too late to matter"))
@@ -138,7 +138,7 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
     """The first grant is slow, so the keeper sends a second one for another lease ID. Both succeed."""
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
     first = driver.take(Grant)
     driver.clock.advance(3)
@@ -146,27 +146,29 @@ def test_the_first_of_several_grants_wins_and_the_others_are_revoked() -> None:
     assert driver.clock.now() < first.deadline
 
     for grant in (first, second):
-        driver.answer(grant, LeaseGrant(grant.lease, 10))
+        driver.answer(grant, LeaseGrant(grant.lease, ttl=10))
 
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     assert outcomes == [session]
     assert session.lease == first.lease
 
     # The first grant was sent 3 s ago.
-    assert session.remaining() == 7 - safety_margin(10)
-    assert driver.take(Revoke).lease == second.lease != first.lease
+    assert session.remaining() == 7 - safety_margin(ttl=10)
+
+    revocation = driver.take(Revoke)
+    assert revocation.lease == second.lease != first.lease
 
 
 def test_unsure_begins_when_a_renewal_is_overdue() -> None:
     driver = ManualDriver()
-    session = driver.session(9)
+    session = driver.session(ttl=9)
 
     # The renewal is overdue after two thirds of the TTL.
     driver.clock.advance(5.99)
     assert session.state is LeaseState.HELD
     driver.clock.advance(0.02)
     assert session.state is LeaseState.UNSURE
-    session.check()
+    session.check()  # does not raise yet
     assert session.remaining() > 0
 
     driver.renew()
@@ -178,7 +180,7 @@ def test_a_suspended_process_sees_the_loss_before_its_keeper_runs() -> None:
     alone, but the callbacks wait for the keeper.
     """
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     reported: list[str] = []
     session.on_lost(lambda: reported.append("lost"))
 
@@ -199,7 +201,7 @@ def test_a_suspended_process_sees_the_loss_before_its_keeper_runs() -> None:
 @pytest.mark.parametrize("late", ["acknowledged", "gone", "failed"])
 def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     driver.clock.advance(5)
     renewal = driver.take(Renew)
 
@@ -209,9 +211,9 @@ def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
 
     match late:
         case "acknowledged":
-            driver.answer(renewal, 10)
+            driver.answer(renewal, result=10)
         case "gone":
-            driver.answer(renewal, 0)
+            driver.answer(renewal, result=0)
         case _:
             driver.answer(renewal, error=Unavailable("down"))
 
@@ -225,23 +227,23 @@ def test_a_late_answer_does_not_bring_a_lost_session_back(late: str) -> None:
 def test_answers_out_of_order_never_shorten_the_deadline() -> None:
     """The response to the older renewal arrives last. Counting from its send time would move the deadline back."""
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     driver.clock.advance(5)
     first = driver.take(Renew)
     driver.clock.move_to(first.slow_at)  # when the keeper sends another one
     second = driver.take(Renew)
 
-    driver.answer(second, 10)
+    driver.answer(second, result=10)
     left = session.remaining()
 
-    driver.answer(first, 10)
+    driver.answer(first, result=10)
     assert session.remaining() == left
 
 
 @pytest.mark.parametrize("ttl", [0, -1])
 def test_a_renewal_without_time_to_live_means_that_the_lease_expired(ttl: int) -> None:
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     driver.clock.advance(5)
     driver.answer(driver.take(Renew), ttl)  # the server reports the remaining TTL
 
@@ -253,7 +255,7 @@ def test_a_renewal_without_time_to_live_means_that_the_lease_expired(ttl: int) -
 
 def test_lease_not_found_means_that_the_lease_expired() -> None:
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     driver.clock.advance(5)
 
     driver.answer(driver.take(Renew), error=LeaseNotFound("gone"))
@@ -262,7 +264,7 @@ def test_lease_not_found_means_that_the_lease_expired() -> None:
 
 def test_other_errors_of_a_renewal_do_not_end_the_session() -> None:
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     driver.clock.advance(5)
 
     driver.answer(driver.take(Renew), error=AuthenticationFailed("token", code=16, text="token"))
@@ -277,8 +279,8 @@ def test_a_lost_lease_is_revoked_until_that_is_acknowledged() -> None:
     as an acknowledgment of the third.
     """
     driver = ManualDriver()
-    session = driver.session(10)
-    driver.keeper.lose(session, "history")
+    session = driver.session(ttl=10)
+    driver.keeper.lose(session, cause="history")
     assert session.cause == "history"
 
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
@@ -297,15 +299,15 @@ def test_a_lost_lease_is_revoked_until_that_is_acknowledged() -> None:
 def test_a_grant_that_was_not_applied_is_repeated() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
     first = driver.take(Grant)
     driver.answer(first, error=Unavailable("down"))
-    assert isinstance(driver.keeper.last_error(10), Unavailable)
+    assert isinstance(driver.keeper.last_error(ttl=10), Unavailable)
 
     driver.clock.advance(1)
     second = driver.take(Grant)
-    driver.answer(second, LeaseGrant(second.lease, 10))
+    driver.answer(second, LeaseGrant(second.lease, ttl=10))
     assert isinstance(outcomes[0], Session)
 
 
@@ -313,7 +315,7 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
     """A second grant with the same ID could resurrect the lease."""
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
     first = driver.take(Grant)
     driver.answer(first, error=OutcomeUnknown("lost"))
@@ -324,7 +326,7 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
 
     # The first lease may exist, so the keeper tries to revoke it.
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
-    driver.answer(second, LeaseGrant(second.lease, 10))
+    driver.answer(second, LeaseGrant(second.lease, ttl=10))
     assert isinstance(outcomes[0], Session)
     assert outcomes[0].lease == second.lease
 
@@ -335,7 +337,7 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
 def test_unanswered_grants_are_repeated_with_pauses() -> None:
     """Every grant fails for 20 s. The pause doubles from 0.1 s up to 1 s, which makes a little over 20 attempts."""
     driver = ManualDriver()
-    driver.keeper.request_session(10, lambda outcome: None)
+    driver.keeper.request_session(ttl=10, callback=lambda outcome: None)
     sent = 0
     end = driver.clock.now() + 20
 
@@ -353,18 +355,18 @@ def test_unanswered_grants_are_repeated_with_pauses() -> None:
 def test_a_grant_that_was_answered_after_its_ttl_is_repeated() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
     first = driver.take(Grant)
     driver.clock.advance(60)
-    driver.answer(first, LeaseGrant(first.lease, 10))
+    driver.answer(first, LeaseGrant(first.lease, ttl=10))
     assert not outcomes, "the lease may have expired since the request was sent"
 
     # The keeper checks the lease with a renewal, finds it gone, and requests another.
-    driver.answer(driver.take(Renew), 0)
+    driver.answer(driver.take(Renew), result=0)
     driver.clock.advance(1)
     second = driver.take(Grant)
-    driver.answer(second, LeaseGrant(second.lease, 10))
+    driver.answer(second, LeaseGrant(second.lease, ttl=10))
     assert isinstance(outcomes[0], Session)
 
 
@@ -374,14 +376,14 @@ def test_a_slow_grant_is_confirmed_by_a_renewal() -> None:
     """
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(2, outcomes.append)
+    driver.keeper.request_session(ttl=2, callback=outcomes.append)
 
     request = driver.take(Grant)
     driver.clock.advance(1.95)
-    driver.answer(request, LeaseGrant(request.lease, 2))
+    driver.answer(request, LeaseGrant(request.lease, ttl=2))
     assert not outcomes
 
-    driver.answer(driver.take(Renew), 2)
+    driver.answer(driver.take(Renew), result=2)
     assert isinstance(outcomes[0], Session)
     assert outcomes[0].lease == request.lease
     assert outcomes[0].state is LeaseState.HELD
@@ -391,7 +393,7 @@ def test_an_id_that_exists_is_replaced() -> None:
     """The client chooses lease IDs itself, and the server refuses one that another client uses."""
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
     first = driver.take(Grant)
     driver.answer(first, error=RequestRefused("taken", text=LEASE_EXISTS.text))
@@ -399,21 +401,21 @@ def test_an_id_that_exists_is_replaced() -> None:
     driver.clock.advance(1)
     second = driver.take(Grant)
     assert second.lease != first.lease
-    driver.answer(second, LeaseGrant(second.lease, 10))
+    driver.answer(second, LeaseGrant(second.lease, ttl=10))
     assert isinstance(outcomes[0], Session)
 
 
 def test_the_time_between_attempts_is_limited_for_a_long_time_to_live() -> None:
     """Otherwise, with a TTL of an hour, it would take seven minutes to bypass a hung endpoint."""
     driver = ManualDriver()
-    driver.keeper.request_session(3600, lambda outcome: None)
+    driver.keeper.request_session(ttl=3600, callback=lambda outcome: None)
 
     grant = driver.take(Grant)
 
     # `slow_at` is when the keeper sends another attempt, normally after an eighth of the TTL.
     assert grant.slow_at - grant.sent == INTERVAL_LIMIT
 
-    driver.answer(grant, LeaseGrant(grant.lease, 3600))
+    driver.answer(grant, LeaseGrant(grant.lease, ttl=3600))
     driver.clock.advance(1800)
     renewal = driver.take(Renew)
     assert renewal.slow_at - renewal.sent == INTERVAL_LIMIT
@@ -425,14 +427,14 @@ def test_the_server_may_grant_more() -> None:
     """
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(1, outcomes.append)
+    driver.keeper.request_session(ttl=1, callback=outcomes.append)
 
     request = driver.take(Grant)
-    driver.answer(request, LeaseGrant(request.lease, 6))
+    driver.answer(request, LeaseGrant(request.lease, ttl=6))
 
-    session = driver.session(1)
+    session = driver.session(ttl=1)
     assert session.ttl == 6
-    assert session.remaining() == pytest.approx(6 - safety_margin(6))
+    assert session.remaining() == pytest.approx(6 - safety_margin(ttl=6))
     assert driver.due_in() == pytest.approx(3)
 
 
@@ -442,12 +444,12 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
         raise error
 
     driver = ManualDriver()
-    session = driver.session(10)
+    session = driver.session(ttl=10)
     reported: list[str] = []
     session.on_lost(fails)
     session.on_lost(lambda: reported.append("b"))
 
-    driver.keeper.lose(session, "history")
+    driver.keeper.lose(session, cause="history")
     driver.poll()
 
     assert reported == ["b"]
@@ -461,13 +463,16 @@ def test_only_a_few_unused_leases_are_kept() -> None:
     driver = ManualDriver()
     sessions = [driver.session(ttl) for ttl in range(100, 120)]
 
-    # The first four leases are in use, each in another way. The fifth was used recently.
+    # The first four leases are in use: by a ticket, a declared key with that TTL, a listener, and a pin.
     driver.keeper.ledger.new_ticket(sessions[0], b"name")
-    driver.keeper.declare(b"k", b"", 101)
+    driver.keeper.declare(b"k", b"", ttl=101)
     sessions[2].on_lost(print)
     sessions[3].pinned = True
+
+    # Looking up the fifth counts as a use of it.
     driver.clock.advance(4)
-    assert driver.keeper.live(104) is sessions[4]
+    recently_used = driver.keeper.live(ttl=104)
+    assert recently_used is sessions[4]
 
     driver.clock.advance(6)
     driver.poll()
@@ -479,13 +484,11 @@ def test_only_a_few_unused_leases_are_kept() -> None:
 
 
 def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:
-    """Closing may take 1 s. One revocation succeeds and the other fails, so the keeper is closed only when that second
-    is over.
-    """
+    """Closing may take 1 s. One of the two revocations fails, so the keeper is closed only at its deadline."""
     driver = ManualDriver()
-    sessions = [driver.session(10), driver.session(20)]
+    sessions = [driver.session(ttl=10), driver.session(ttl=20)]
 
-    driver.keeper.close(driver.clock.now() + 1.0)
+    driver.keeper.close(deadline=driver.clock.now() + 1.0)
     assert {session.cause for session in sessions} == {"closed"}
 
     driver.answer(driver.take(Revoke))
@@ -500,18 +503,18 @@ def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:
 def test_closing_ends_requests_for_sessions() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
+    driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
-    driver.keeper.close(driver.clock.now() + 1.0)
+    driver.keeper.close(deadline=driver.clock.now() + 1.0)
     assert isinstance(outcomes[0], ClosedError)
     assert driver.keeper.closed
 
     with pytest.raises(ClosedError):
-        driver.keeper.request_session(10, outcomes.append)
+        driver.keeper.request_session(ttl=10, callback=outcomes.append)
 
 
 def test_the_safety_margin_is_limited() -> None:
     """The margin is 5% of the TTL, and at most 2 s."""
-    assert safety_margin(2) == pytest.approx(0.1)
-    assert safety_margin(10) == pytest.approx(0.5)
-    assert safety_margin(3600) == 2.0
+    assert safety_margin(ttl=2) == pytest.approx(0.1)
+    assert safety_margin(ttl=10) == pytest.approx(0.5)
+    assert safety_margin(ttl=3600) == 2.0
