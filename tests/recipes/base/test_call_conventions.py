@@ -4,10 +4,10 @@ import coord
 
 
 def test_success_is_true(coord_client: coord.Client) -> None:
-    """These calls raise on failure. If success were None, ``if held.check():`` would take the wrong branch."""
-    latch = coord_client.latch("ready", 1)
+    """If success were None, ``if held.check():`` would take the wrong branch."""
+    latch = coord_client.latch("ready", count=1)
     queue = coord_client.queue("mail")
-    pair = coord_client.double_barrier("alone", 1)
+    pair = coord_client.double_barrier("alone", parties=1)
     latch.count_down()
     queue.put("hello")
 
@@ -18,11 +18,11 @@ def test_success_is_true(coord_client: coord.Client) -> None:
         assert job.extend() is True
         assert coord_client.session().check() is True
 
-    assert latch.wait(5) is True
-    assert queue.join(5) is True
-    assert pair.enter(5) is True
-    assert pair.leave(5) is True
-    assert coord_client.rate_limit("api", 10).acquire(timeout=5) is True
+    assert latch.wait(timeout=5) is True
+    assert queue.join(timeout=5) is True
+    assert pair.enter(timeout=5) is True
+    assert pair.leave(timeout=5) is True
+    assert coord_client.rate_limit("api", rate=10).acquire(timeout=5) is True
     assert coord_client.election("cron").leader_only(lambda _leader: None).start().wait(timeout=5) is True
 
 
@@ -36,4 +36,5 @@ def test_keywords_reach_the_decorated_function(coord_client: coord.Client) -> No
         coord_client.unique("c"),
         coord_client.every("1h", name="d"),
     ):
-        assert decorate(lambda **given: given)(**keywords) == keywords
+        echo = decorate(lambda **given: given)
+        assert echo(**keywords) == keywords

@@ -30,7 +30,7 @@ def queue_with_a_job(client: Any) -> Queue:
 CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
     "put": lambda client: partial(Lock(client, "a").acquire().put, "k"),
     "contenders": lambda client: Lock(client, "a").contenders,
-    "try": lambda client: partial(Lock(client, "a").acquire, False),
+    "try": lambda client: partial(Lock(client, "a").acquire, blocking=False),
     "readers": lambda client: RWLock(client, "a").contenders,
     "detach": lambda client: partial(Lock(client, "a").acquire().detach, ttl=5),
     "proclaim": lambda client: partial(Election(client, "a").campaign().proclaim, "x"),
@@ -44,7 +44,7 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
 @pytest.mark.drops_guards
 def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, name: str, limit: float | None) -> None:
     """Each entry of `CALLS` sets up a recipe, and returns the call to examine. Every request of that call must be given
-    the client's timeout, `limit`.
+    the client's timeout, `limit`. If the client has none, a request that is retried may get 5 s for each attempt.
     """
     sandbox = Sandbox()
     client = sandbox.client()
@@ -62,9 +62,9 @@ def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, 
     kept = call()  # an unreferenced guard triggers a warning
     del kept
 
-    # Each attempt takes at most 5 seconds, even if the caller waits forever.
     assert timeouts
-    assert all(seconds == limit or (limit is None and seconds == 5) for seconds in timeouts)
+    for seconds in timeouts:
+        assert seconds == limit or (limit is None and seconds == 5)
 
 
 def test_a_backend_has_the_timeout_of_its_client() -> None:

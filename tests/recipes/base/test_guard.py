@@ -75,11 +75,11 @@ def test_a_process_that_was_stopped_cannot_act() -> None:
 
 def test_a_release_wakes_threads_that_wait_for_the_end() -> None:
     held = Lock(Sandbox().client(), "stock").acquire()
-    waiting = in_thread(lambda: held.ended.wait(60))
+    join_waiter = in_thread(lambda: held.ended.wait(60))
     until(lambda: held._waiters, "the other thread waits")
 
     held.release()
-    assert waiting() is True
+    assert join_waiter() is True
     assert not held.lost
 
 
@@ -159,12 +159,16 @@ def test_a_transaction_may_compare_more() -> None:
 
     done = held.txn().when(value("k") == "1").put("k", "2").get("k").commit()
     assert done.succeeded
-    assert done.range(1).items[0].value == b"2"
+    read_after_put = done.range(1)
+    assert read_after_put.items[0].value == b"2"
 
-    other = held.txn().when(value("k") == "1").put("k", "3").otherwise(Get(b"k")).commit()
-    assert not other.succeeded
-    assert other.range(0).items[0].value == b"2"
+    # The same condition now fails.
+    failed = held.txn().when(value("k") == "1").put("k", "3").otherwise(Get(b"k")).commit()
+    assert not failed.succeeded
+    read_instead = failed.range(0)
+    assert read_instead.items[0].value == b"2"
 
+    # The guard can still write.
     held.txn().delete("k").commit()
     assert sandbox.server.range(Get(b"k")).count == 0
 

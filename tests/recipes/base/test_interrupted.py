@@ -1,4 +1,4 @@
-"""Interrupting a recipe's entry or exit at any point must leave no key in the store.
+"""Interrupting a recipe's entry or exit at any point must leave no key on its client's leases.
 
 In blocking code a signal handler raises, like a notebook's stop button or a task runner's time limit. Python runs
 handlers on function entry and after a C call returns, which is also where a profiler is called. In asyncio the task is
@@ -36,7 +36,7 @@ RECIPES: dict[str, Callable[[Any], Any]] = {
     "party": lambda client: client.party("workers").join(),
     "progress": lambda client: client.progress("import", total=3),
     "partitioner": lambda client: client.partitioner("orders", shards=2),
-    "double barrier": lambda client: client.double_barrier("round", 1),
+    "double barrier": lambda client: client.double_barrier("round", parties=1),
     "lock": lambda client: client.lock("stock"),
     "locks": lambda client: client.locks("stock", "till"),
     "semaphore": lambda client: client.semaphore("stock", 2),
@@ -63,8 +63,9 @@ def prepare(sandbox: Sandbox, recipe: str) -> object:
 def left_behind(sandbox: Sandbox) -> list[bytes]:
     """Return the keys on the first client's leases, once the keepers have finished their pending work."""
     found: list[bytes] = []
-    for collect in (bool, gc.collect):  # slower than everything else, and rarely needed
-        collect()
+    for collect in (False, True):
+        if collect:
+            gc.collect()  # slower than everything else, and rarely needed
         for client in sandbox.clients:
             client.keep()
             sandbox.clock.advance(2)
@@ -173,7 +174,9 @@ def test_a_signal_handler_raises(recipe: str) -> None:
                 run_blocking(client.programs.pop()(client))
 
         assert left_behind(sandbox) == [], f"interrupted at moment {number}"
-        if handler.left >= 0:  # the interrupt never fired
+
+        completed = handler.left >= 0  # the handler never raised
+        if completed:
             assert number > 20, "too few moments were tried"
             return
 

@@ -55,15 +55,16 @@ B = new_instance("s", "b:1", id="b")
 def test_a_new_lease_is_no_change() -> None:
     """An instance that registers again under a new lease has the same value at a later revision."""
     mirror = InstanceMirror(Sandbox().client(), "s")
-    mirror.replace([stored(A, 2)], 2)
-    assert mirror.apply([put(A, 9)], 9) == []
+    mirror.replace([stored(A, revision=2)], revision=2)
+    assert mirror.apply([put(A, revision=9)], revision=9) == []
     assert mirror.members[0].revision == 9
 
 
 def test_an_instance_overwritten_with_something_else_has_left() -> None:
     mirror = InstanceMirror(Sandbox().client(), "s")
-    mirror.replace([stored(A, 2)], 2)
-    assert reported(mirror.apply([put(A, 3, b"broken")], 3)) == [(LEFT, "a")]
+    mirror.replace([stored(A, revision=2)], revision=2)
+    changes = mirror.apply([put(A, revision=3, value=b"broken")], revision=3)
+    assert reported(changes) == [(LEFT, "a")]
 
 
 def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -71,9 +72,9 @@ def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
     mirror = InstanceMirror(Sandbox().client(), "s")
     stranger = KeyValue(b"coord/services/s/!", b"?")
 
-    mirror.replace([stranger, stored(A, 2)], 2)
-    mirror.apply([WatchEvent(EventKind.PUT, stranger)], 3)
-    mirror.replace([stranger], 4)
+    mirror.replace([stranger, stored(A, revision=2)], revision=2)
+    mirror.apply([WatchEvent(EventKind.PUT, stranger)], revision=3)
+    mirror.replace([stranger], revision=4)
 
     assert [record.getMessage() for record in caplog.records] == [
         "ignoring invalid key b'coord/services/s/!' among the registered instances"
@@ -99,9 +100,9 @@ def new_mirror(sandbox: Sandbox) -> tuple[DirectBackend, InstanceMirror]:
     return client, InstanceMirror(client, "s")
 
 
-def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[ChangeKind, str]]:
+def step(mirror: InstanceMirror, deadline: float | None = None) -> list[tuple[ChangeKind, str]]:
     """Let the mirror read or receive events once, and return its changes."""
-    return reported(run_blocking(follower.next(deadline)))
+    return reported(run_blocking(mirror.next(deadline)))
 
 
 def test_an_empty_service_is_reported_once() -> None:
@@ -109,18 +110,19 @@ def test_an_empty_service_is_reported_once() -> None:
     nothing again.
     """
     sandbox = Sandbox()
-    client, follower = new_mirror(sandbox)
-    assert step(follower) == []
+    client, mirror = new_mirror(sandbox)
+    assert step(mirror) == []
 
     # An instance registers while the mirror waits.
     client.while_waiting.append(lambda: register(sandbox, A))
-    assert step(follower) == [(JOINED, "a")]
+    assert step(mirror) == [(JOINED, "a")]
 
 
 def test_services_with_a_common_prefix_are_separate() -> None:
     sandbox = Sandbox()
     register(sandbox, new_instance("s/x", "x", id="1"), new_instance("sx", "x", id="2"), A)
-    assert step(new_mirror(sandbox)[1]) == [(JOINED, "a")]
+    _, mirror = new_mirror(sandbox)
+    assert step(mirror) == [(JOINED, "a")]
 
     # The empty name stands for all services.
     assert len(step(InstanceMirror(sandbox.client(), ""))) == 3
@@ -129,7 +131,7 @@ def test_services_with_a_common_prefix_are_separate() -> None:
 def test_changes_between_the_read_and_the_watch_are_seen() -> None:
     """The instance registers just after the server has answered the first read, and before the watch starts."""
     sandbox = Sandbox()
-    _, follower = new_mirror(sandbox)
+    _, mirror = new_mirror(sandbox)
     original = sandbox.server.range
 
     def range_(request: Any) -> Any:
@@ -138,55 +140,55 @@ def test_changes_between_the_read_and_the_watch_are_seen() -> None:
         return found
 
     sandbox.server.range = range_  # type: ignore[method-assign]  # another client registers concurrently
-    assert step(follower) == []
-    assert step(follower) == [(JOINED, "a")]
+    assert step(mirror) == []
+    assert step(mirror) == [(JOINED, "a")]
 
 
 def test_after_a_compaction_the_difference_is_reported() -> None:
     sandbox = Sandbox()
     register(sandbox, A)
-    _, follower = new_mirror(sandbox)
-    step(follower)
+    _, mirror = new_mirror(sandbox)
+    step(mirror)
 
     # The events of these changes are compacted before the mirror receives them.
     register(sandbox, B)
     leave(sandbox, A)
     sandbox.server.compact()
-    assert step(follower) == [(LEFT, "a"), (JOINED, "b")]
+    assert step(mirror) == [(LEFT, "a"), (JOINED, "b")]
 
     register(sandbox, A)
-    assert step(follower) == [(JOINED, "a")]
+    assert step(mirror) == [(JOINED, "a")]
 
 
 def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> None:
     sandbox = Sandbox()
     register(sandbox, A)
-    client, follower = new_mirror(sandbox)
-    step(follower)
+    client, mirror = new_mirror(sandbox)
+    step(mirror)
     leave(sandbox, A)
-    assert step(follower) == [(LEFT, "a")]
+    assert step(mirror) == [(LEFT, "a")]
 
-    # The watch fails, because the cluster was replaced.
+    # The client's only watch fails, because the cluster was replaced.
     (watcher,) = client.hub.watchers.values()
     watcher.inbox.fail(ClusterReset("another cluster answers"))
     client.hub.watchers.clear()
     register(sandbox, B)
 
     # The mirror has not seen "b" yet. Its next step finds the error, and reads everything again.
-    assert not follower.snapshot
-    assert step(follower) == [(JOINED, "b")]
+    assert not mirror.snapshot
+    assert step(mirror) == [(JOINED, "b")]
     assert "reading the registered instances again" in caplog.text
 
 
 def test_an_unreachable_server_is_retried() -> None:
     sandbox = Sandbox()
     register(sandbox, A)
-    client, follower = new_mirror(sandbox)
+    client, mirror = new_mirror(sandbox)
 
     client.failures += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
     before = client.now()
 
-    assert step(follower) == [(JOINED, "a")]
+    assert step(mirror) == [(JOINED, "a")]
 
     # It paused between the attempts.
     assert client.now() > before
@@ -199,22 +201,27 @@ def test_only_instances_with_all_tags_are_shown() -> None:
     mirror = InstanceMirror(Sandbox().client(), "s", tags={"v": "3", "x": "y"})
     both = {"v": "3", "x": "y", "more": ""}
     one = {"v": "3"}
-    first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
-    other = new_instance("s", "a", id="b", metadata=one)
+    a_with_both = new_instance("s", "a", id="a", metadata=both)
+    b_with_both = new_instance("s", "a", id="b", metadata=both)
+    b_with_one = new_instance("s", "a", id="b", metadata=one)
 
     # "b" first lacks one tag, then gets it, and then loses it again. The extra tag "more" does not matter.
-    assert reported(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]
-    assert reported(mirror.apply([put(second, 4)], 4)) == [(JOINED, "b")]
-    assert reported(mirror.apply([put(other, 5)], 5)) == [(LEFT, "b")]
+    changes = mirror.replace([stored(a_with_both, revision=2), stored(b_with_one, revision=3)], revision=3)
+    assert reported(changes) == [(JOINED, "a")]
+    changes = mirror.apply([put(b_with_both, revision=4)], revision=4)
+    assert reported(changes) == [(JOINED, "b")]
+    changes = mirror.apply([put(b_with_one, revision=5)], revision=5)
+    assert reported(changes) == [(LEFT, "b")]
 
 
 def test_an_instance_whose_tags_changed_has_not_vanished() -> None:
     """Panic mode retains instances if too many vanish at once, and here a single one would be enough. `A` is the same
     instance without the tag, so it is still alive and must simply leave the view.
     """
-    panic_mode = PanicMode(0.5, minimum=1)
+    panic_mode = PanicMode(threshold=0.5, minimum=1)
     mirror = InstanceMirror(Sandbox().client(), "s", panic_mode, tags={"v": "3"})
-    mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), 2)], 2)
+    mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), revision=2)], revision=2)
 
-    assert reported(mirror.apply([put(A, 3)], 3)) == [(LEFT, "a")]
+    changes = mirror.apply([put(A, revision=3)], revision=3)
+    assert reported(changes) == [(LEFT, "a")]
     assert not mirror.retained

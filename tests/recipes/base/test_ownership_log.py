@@ -101,7 +101,7 @@ def inject(client: DirectBackend, fault: str) -> None:
     """Cause one of the faults in CAUSES. For "max_hold", it is enough that time passes."""
     if fault == "outage":
         client.reachable = False
-        run_for(client, 60)
+        run_for(client, seconds=60)
         client.reachable = True
     elif fault == "pause":
         client.sandbox.clock.advance(60)
@@ -116,10 +116,11 @@ def inject(client: DirectBackend, fault: str) -> None:
 )
 def test_a_loss_is_logged_once(client: DirectBackend, caplog: pytest.LogCaptureFixture, kind: str, fault: str) -> None:
     """Acquire one kind of ownership under the name "x", cause the fault, and let the client run for another minute."""
-    owner = KINDS[kind](client, 3 if fault == "max_hold" else None)
+    max_hold = 3 if fault == "max_hold" else None
+    owner = KINDS[kind](client, max_hold)
 
     inject(client, fault)
-    run_for(client, 60)
+    run_for(client, seconds=60)
 
     (warning,) = logged(caplog)
     assert f" was lost: {CAUSES[fault]} (" in warning
@@ -138,7 +139,8 @@ def test_a_loss_that_only_the_release_discovers_is_logged(client: Any, caplog: p
     held = coord.Lock(client, "x").acquire()
     inject(client, "deletion")
 
-    assert not held.release()
+    was_held = held.release()
+    assert not was_held
     assert logged(caplog) == ["lock 'x' was lost: revoked (its key was deleted)"]
     assert fields(caplog) == [{"event": "lost", "kind": "lock", "name": "x", "fence": held.fence, "cause": "revoked"}]
 
@@ -158,10 +160,11 @@ def test_the_records_of_a_job_have_fields_but_no_payload(client: Any, caplog: py
     assert fields(caplog) == [{"event": "failed", "attempt": 1, **common}, {"event": "dead", "attempt": 2, **common}]
 
     # Another job is taken, and then lost in an outage.
-    lost = job(client, None)
+    lost = job(client, limit=None)
     inject(client, "outage")
     lost.release()
-    assert fields(caplog)[2].items() >= {"event": "lost", "queue": "x", "job": lost.id, "attempt": 1}.items()
+    loss = fields(caplog)[2]  # after the two records above
+    assert loss.items() >= {"event": "lost", "queue": "x", "job": lost.id, "attempt": 1}.items()
 
 
 def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog: pytest.LogCaptureFixture) -> None:
@@ -170,7 +173,7 @@ def test_each_loss_and_recovery_of_a_registration_is_logged(client: Any, caplog:
     with coord.Registration(client, "x", "127.0.0.1:1"):
         for fault in ("outage", "deletion"):
             inject(client, fault)
-            run_for(client, 20)
+            run_for(client, seconds=20)
 
     assert len(logged(caplog)) == 2
     assert logged(caplog, logging.INFO) == ["the registration of 'x' has been restored"] * 2
@@ -190,6 +193,10 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
         running.set()
         job.lost.wait(PATIENCE if job.attempts == 1 else 0)
 
+    def lost_things() -> list[str]:
+        """Return what each message of the form "lock 'x' was lost: ..." names."""
+        return [message.partition(" was lost: ")[0] for message in logged(caplog) if " was lost: " in message]
+
     with (
         FaultyServer() as server,
         coord.connect(server.url) as client,
@@ -201,6 +208,7 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
         client.every("365d", name="x-cleanup", ttl=3).start(lambda: None)
         until(lambda: running.is_set() and part.owned and logged(caplog, logging.INFO), "all have started")
 
+        # An outage is the partition below. The other two faults are caused here.
         if fault == "revocation":
             revoke_unnoticed(client, client.session(3).lease)
         elif fault == "deletion":
@@ -208,10 +216,10 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
             client.txn().then(*map(Delete, leased)).commit()
 
         with server.partition() if fault == "outage" else nullcontext():
-            until(lambda: sum(" was lost: " in message for message in logged(caplog)) >= 4, "the losses are logged")
+            until(lambda: len(lost_things()) >= 4, "the losses are logged")
         queue.join(PATIENCE)
 
-    assert sorted(message.partition(" was lost: ")[0] for message in logged(caplog) if " was lost: " in message) == [
+    assert sorted(lost_things()) == [
         f"job {job_id!r} in queue 'x-mail'",
         "lock 'x-cleanup'",
         "shard 'x-shards/0'",
@@ -239,7 +247,7 @@ def test_a_blocked_log_delays_nothing_and_a_burst_is_summarized(
     summary.
     """
     unblocked = threading.Event()
-    keeper = threading.current_thread()
+    keeper = threading.current_thread()  # the test runs the keeper itself
 
     def block(_: logging.LogRecord) -> bool:
         """Block the thread that writes the log, and drop records that the keeper would write itself."""

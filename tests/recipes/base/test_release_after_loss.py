@@ -25,7 +25,7 @@ from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
-from tests.support.direct_backend import DirectBackend, Sandbox
+from tests.support.direct_backend import Sandbox
 
 
 def keys(sandbox: Sandbox) -> list[bytes]:
@@ -103,12 +103,14 @@ def test_a_release_without_a_response_reports_no_loss(happened: bool, monkeypatc
 
 def test_resigning_reveals_a_lost_leadership() -> None:
     sandbox = Sandbox()
-    election = Election(programs(sandbox.client()), "stock")
+    election = Election(sandbox.client(), "stock")
 
     with pytest.raises(LeadershipLost), election.lead("a") as leader:
         delete(sandbox, leader)
 
-    delete(sandbox, election.campaign("a"))
+    # Without a block, the result of `resign` reports the loss.
+    leader = election.campaign("a")
+    delete(sandbox, leader)
     assert election.resign() is False
 
 
@@ -117,7 +119,7 @@ def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
     result is discarded.
     """
     sandbox = Sandbox()
-    election = Election(programs(sandbox.client()), "stock")
+    election = Election(sandbox.client(), "stock")
     terms: list[int] = []
 
     @election.leader_only
@@ -172,8 +174,3 @@ def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.M
         pass
 
     assert held.cause == "withdrawn"
-
-
-def programs(client: DirectBackend) -> Any:
-    """The minimal client that an election needs."""
-    return client

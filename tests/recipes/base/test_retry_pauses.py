@@ -41,7 +41,7 @@ def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
     doubles up to 8 s. The samples must fall in both halves of each range.
     """
     sandbox = Sandbox()
-    retrier = Retrier(sandbox.client(), None)
+    retrier = Retrier(sandbox.client(), deadline=None)
 
     # 30 samples of each of the five pauses.
     samples = [pauses(sandbox, retrier, [CallTimeout("slow")] * 5) for _ in range(30)]
@@ -56,7 +56,7 @@ def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
 def test_other_failures_are_retried_promptly(error: CoordError, after: float) -> None:
     """An unreachable server, or an attempt that an election ends after 1 s, is no sign of overload."""
     sandbox = Sandbox()
-    retrier = Retrier(sandbox.client(), None)
+    retrier = Retrier(sandbox.client(), deadline=None)
     assert pauses(sandbox, retrier, [error] * 4, after) == [0.1] * 4
 
 
@@ -65,10 +65,11 @@ def test_a_pause_leaves_time_for_the_last_attempt() -> None:
     half of that.
     """
     sandbox = Sandbox()
-    for _ in range(10):
+    for _ in range(10):  # the pause is random
         # The deadline is half a second after the second attempt has timed out.
-        retrier = Retrier(sandbox.client(), sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5)
-        assert pauses(sandbox, retrier, [CallTimeout("slow")] * 2)[1] <= 0.2
+        retrier = Retrier(sandbox.client(), deadline=sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5)
+        _first, second = pauses(sandbox, retrier, [CallTimeout("slow")] * 2)
+        assert second <= 0.2
 
 
 def test_a_contender_for_a_lock_does_not_back_off() -> None:

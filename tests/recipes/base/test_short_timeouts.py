@@ -1,7 +1,7 @@
 """A short timeout limits the waiting for others, not the first attempt. A timeout of 0 fails fast in an outage.
 
-Each request of a `DistantClient` takes `LATENCY`, 0.03 s, which is longer than the timeout of 0.02 s that the tests
-pass. `CALLS` are calls whose lock, event or job is available immediately.
+Each request of a `DistantClient` takes `LATENCY`, 0.03 s, which is longer than `SHORT_TIMEOUT`, 0.02 s.
+`CALLS` are calls whose lock, event or job is available immediately.
 
 A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
 
@@ -27,6 +27,7 @@ from coord.recipes._blocking.rate_limit import RateLimit
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 LATENCY = 0.03
+SHORT_TIMEOUT = 0.02
 
 
 class DistantClient(DirectBackend):
@@ -53,7 +54,7 @@ CALLS: dict[str, Callable[[Any, float], object]] = {
     "locks": lambda client, timeout: Locks(client, "a", "b").acquire(timeout=timeout),
     "semaphore": lambda client, timeout: Semaphore(client, "pool", 2).acquire(timeout=timeout),
     "election": lambda client, timeout: Election(client, "cron").campaign(timeout=timeout),
-    "barrier": lambda client, timeout: Barrier(client, "start", 1).wait(timeout) == 0,
+    "barrier": lambda client, timeout: Barrier(client, "start", parties=1).wait(timeout) == 0,
     "event": wait_for_set_event,
     "queue": take_queued_job,
 }
@@ -61,14 +62,16 @@ CALLS: dict[str, Callable[[Any, float], object]] = {
 
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_that_need_not_wait_succeeds(name: str) -> None:
-    assert CALLS[name](DistantClient(Sandbox(), 1), 0.02)
+    client = DistantClient(Sandbox(), number=1)
+    succeeded = CALLS[name](client, SHORT_TIMEOUT)
+    assert succeeded
 
 
 def test_waiting_for_others_still_ends_early() -> None:
     sandbox = Sandbox()
-    with Lock(DirectBackend(sandbox, 1), "stock"):
+    with Lock(DirectBackend(sandbox, number=1), "stock"):
         began = sandbox.clock.now()
-        assert not Lock(DistantClient(sandbox, 2), "stock").acquire(timeout=0.02)
+        assert not Lock(DistantClient(sandbox, number=2), "stock").acquire(timeout=SHORT_TIMEOUT)
 
         # The call takes the time of a few requests, and not a whole request timeout.
         assert sandbox.clock.now() - began < 6 * LATENCY
@@ -76,15 +79,15 @@ def test_waiting_for_others_still_ends_early() -> None:
 
 def test_an_outage_is_not_reported_as_contention() -> None:
     """Every request fails. Returning False would tell the caller that someone else holds the lock."""
-    client = DirectBackend(Sandbox(), 1)
+    client = DirectBackend(Sandbox(), number=1)
     client.failures = [CallTimeout("no response")] * 100
     with pytest.raises(CallTimeout):
-        Lock(client, "stock").acquire(timeout=0.02)
+        Lock(client, "stock").acquire(timeout=SHORT_TIMEOUT)
 
 
 NON_BLOCKING = CALLS | {
-    "try_acquire": lambda client, _: RateLimit(client, "api", 10).try_acquire(),
-    "rate limit": lambda client, timeout: RateLimit(client, "api", 10).acquire(timeout=timeout),
+    "try_acquire": lambda client, _: RateLimit(client, "api", rate=10).try_acquire(),
+    "rate limit": lambda client, timeout: RateLimit(client, "api", rate=10).acquire(timeout=timeout),
 }
 
 
@@ -97,7 +100,7 @@ def test_a_non_blocking_call_is_not_attempted_during_a_long_outage(name: str, mo
     def unreachable() -> None:
         raise CallTimeout("unreachable for a while")
 
-    client = DirectBackend(Sandbox(), 1)
+    client = DirectBackend(Sandbox(), number=1)
     monkeypatch.setattr(client, "check_reachable", unreachable)
     with pytest.raises(CallTimeout, match="unreachable for a while"):
         NON_BLOCKING[name](client, 0)

@@ -35,51 +35,62 @@ def apply_changes(reported: dict[bytes, str], changes: list[InstanceChange]) -> 
             reported[change.instance.key] = change.instance.address
 
 
-revisions = st.lists(
-    st.tuples(
-        st.sampled_from(("apply", "apply", "apply", "replace")),
-        st.dictionaries(st.sampled_from(NAMES), st.none() | st.integers(0, 2)),
-        st.booleans(),
-    ),
-    max_size=20,
-)
+Ports = dict[str, int | None]
+"""The port of each instance by name, or None for an instance that is absent."""
 
 
-@given(revisions)
-def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bool]]) -> None:
-    """Each step applies events or a full read, and may take a snapshot. `model` is the expected state."""
+def addresses_after(addresses: dict[bytes, str], ports: Ports) -> dict[bytes, str]:
+    """Return the addresses by key after these instances have been stored or deleted."""
+    result = dict(addresses)
+    for name, port in ports.items():
+        key = item(name, port=0, revision=0).key
+        if port is None:
+            result.pop(key, None)
+        else:
+            result[key] = f"{name}:{port}"
+    return result
+
+
+methods = st.sampled_from(("apply", "apply", "apply", "replace"))  # mostly events
+port_updates = st.dictionaries(st.sampled_from(NAMES), st.none() | st.integers(0, 2))
+step_lists = st.lists(st.tuples(methods, port_updates, st.booleans()), max_size=20)
+
+
+@given(step_lists)
+def test_snapshots_never_change(steps: list[tuple[str, Ports, bool]]) -> None:
+    """Each random step gives the mirror events or a full read, and may take a snapshot. The changes that the mirror
+    reports must add up to the expected addresses, and later steps must not affect a snapshot.
+    """
     mirror = InstanceMirror(Sandbox().client(), "s")
-    model: dict[bytes, str] = {}
+    expected: dict[bytes, str] = {}
     reported: dict[bytes, str] = {}
     snapshots: list[tuple[RangeSnapshot[Any], dict[bytes, str]]] = []
 
-    for number, (method, updates, takes_snapshot) in enumerate(steps):
-        revision = number + 1
+    for revision, (method, ports, takes_snapshot) in enumerate(steps, start=1):
         if method == "apply":
-            apply_changes(
-                reported, mirror.apply([event(name, port, revision) for name, port in updates.items()], revision)
-            )
-            for name, port in updates.items():
-                key = item(name, 0, 0).key
-                model.pop(key, None)
-                if port is not None:
-                    model[key] = f"{name}:{port}"
+            events = [event(name, port, revision) for name, port in ports.items()]
+            changes = mirror.apply(events, revision)
+            expected = addresses_after(expected, ports)
         else:
-            items = [item(name, port, revision) for name, port in updates.items() if port is not None]
-            apply_changes(reported, mirror.replace(items, revision))
-            model = {item(name, 0, 0).key: f"{name}:{port}" for name, port in updates.items() if port is not None}
+            items = [item(name, port, revision) for name, port in ports.items() if port is not None]
+            changes = mirror.replace(items, revision)
+            expected = addresses_after({}, ports)
 
-        assert reported == model
+        apply_changes(reported, changes)
+        assert reported == expected
+
         if takes_snapshot:
-            snapshots.append((mirror.snapshot, dict(model)))
+            snapshots.append((mirror.snapshot, expected))
 
-    # Every snapshot still has its state, and its difference to any later one leads to that one's state.
-    for at, (before, was) in enumerate(snapshots):
-        for after, expected in snapshots[at:]:
-            replayed = dict(was)
-            apply_changes(replayed, mirror.diff(before, after))
-            assert replayed == expected
-        assert {key: instance.address for key, instance in before.items()} == was
+    for position, (snapshot, addresses) in enumerate(snapshots):
+        # Its difference to any later snapshot leads to that one's addresses.
+        for later, later_addresses in snapshots[position:]:
+            replayed = dict(addresses)
+            apply_changes(replayed, mirror.diff(snapshot, later))
+            assert replayed == later_addresses
+
+        # It still has the addresses of the time when it was taken.
+        assert {key: instance.address for key, instance in snapshot.items()} == addresses
 
 
 def test_events_and_differences_touch_only_what_changed() -> None:
@@ -87,13 +98,14 @@ def test_events_and_differences_touch_only_what_changed() -> None:
     all of them.
     """
     mirror = InstanceMirror(Sandbox().client(), "s")
-    mirror.replace([item(f"i{number}", 0, 1) for number in range(1000)], 1)
+    mirror.replace([item(f"i{number}", port=0, revision=1) for number in range(1000)], revision=1)
 
     # Copying a snapshot would raise.
     with patch.object(RangeSnapshot, "_copy", side_effect=AssertionError):
         for revision in range(2, 100):
             before = mirror.snapshot
-            assert len(mirror.apply([event("i7", revision, revision)], revision)) == 1
+            changes = mirror.apply([event("i7", port=revision, revision=revision)], revision)
+            assert len(changes) == 1
             assert [change.instance.address for change in mirror.diff(before, mirror.snapshot)] == [f"i7:{revision}"]
 
 
@@ -102,21 +114,23 @@ def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
     not grow with that.
     """
     mirror = InstanceMirror(Sandbox().client(), "s")
-    mirror.replace([item("a", 0, 1)], 1)
+    mirror.replace([item("a", port=0, revision=1)], revision=1)
     snapshot = mirror.snapshot
 
     for revision in range(2, 200):
-        mirror.apply([event("a", revision, revision), event(f"n{revision}", 0, revision)], revision)
-        mirror.apply([event(f"n{revision}", None, revision)], revision)
+        mirror.apply(
+            [event("a", port=revision, revision=revision), event(f"n{revision}", port=0, revision=revision)], revision
+        )
+        mirror.apply([event(f"n{revision}", port=None, revision=revision)], revision)
 
-    assert list(snapshot._old) == [item("a", 0, 1).key], "short-lived keys leave nothing behind"
+    assert list(snapshot._old) == [item("a", port=0, revision=1).key], "short-lived keys leave nothing behind"
 
 
 def test_unused_snapshots_are_freed() -> None:
     """The mirror has to update every snapshot that is still in use. Of these 19, only the last one is."""
     mirror = InstanceMirror(Sandbox().client(), "s")
     for revision in range(1, 20):
-        mirror.apply([event("a", revision, revision)], revision)
+        mirror.apply([event("a", port=revision, revision=revision)], revision)
         _ = mirror.snapshot
 
     gc.collect()
@@ -125,9 +139,9 @@ def test_unused_snapshots_are_freed() -> None:
 
 def test_equal_instances_are_parsed_once() -> None:
     """Parsing is cached, so an equal stored key gives the same object. The same key at another revision does not."""
-    one = parse_instance(item("a", 1, 1))
-    assert one is parse_instance(item("a", 1, 1))
-    assert one is not parse_instance(item("a", 1, 2))
+    one = parse_instance(item("a", port=1, revision=1))
+    assert one is parse_instance(item("a", port=1, revision=1))
+    assert one is not parse_instance(item("a", port=1, revision=2))
 
 
 def test_a_reader_waits_until_a_revision_is_applied() -> None:
@@ -135,7 +149,7 @@ def test_a_reader_waits_until_a_revision_is_applied() -> None:
     "a". It must still get the old address.
     """
     mirror = InstanceMirror(Sandbox().client(), "s")
-    mirror.replace([item("a", 0, 1)], 1)
+    mirror.replace([item("a", port=0, revision=1)], revision=1)
     snapshot = mirror.snapshot
     found: list[list[str]] = []
     other = threading.Thread(target=lambda: found.append([instance.address for instance in snapshot.values()]))
@@ -148,7 +162,7 @@ def test_a_reader_waits_until_a_revision_is_applied() -> None:
         original(self, *arguments)
 
     with patch.object(RangeSnapshot, "_remember", remember):
-        mirror.apply([event("a", 1, 2)], 2)
+        mirror.apply([event("a", port=1, revision=2)], revision=2)
     other.join()
 
     assert found == [["a:0"]]

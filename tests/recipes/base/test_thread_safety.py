@@ -26,15 +26,15 @@ from coord._core.model import LeaseState
 from coord.errors import ClosedError
 from coord.recipes import cache
 from coord.recipes._base.exactly_once import change_log, receipts
-from coord.recipes._base.ownership import contended as taking
-from coord.recipes._base.views import view as live
+from coord.recipes._base.ownership import contended
+from coord.recipes._base.views import view as views
 from coord.recipes._blocking.election import election, leadership
 from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
 from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.rate_limit import RateLimit
-from coord.recipes.queue import producer as putting
+from coord.recipes.queue import producer
 from tests.client.interrupts import HANG_SECONDS, Interrupt, Work, everywhere
 from tests.support.direct_backend import DirectBackend, Sandbox
 
@@ -96,7 +96,7 @@ def at_each_switch_halfway(
         halfway = Halfway(client, other, work)
         interrupt.during(work, halfway.begin)
         halfway.end()
-        yield 2 + interrupt.happened
+        yield 3 if interrupt.happened else 2
 
 
 def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolExecutor) -> None:
@@ -116,9 +116,10 @@ def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolEx
             assert mine.state is LeaseState.HELD
 
     theirs: list[Permit] = []
-    for interrupt in at_each_switch(other, (taking,), work, lambda: theirs.append(pool.__enter__())):
+    for interrupt in at_each_switch(other, (contended,), work, lambda: theirs.append(pool.__enter__())):
         if interrupt.happened:
-            assert theirs.pop().state is LeaseState.HELD
+            their_permit = theirs.pop()
+            assert their_permit.state is LeaseState.HELD
             other.submit(pool.__exit__, None, None, None).result()
         assert not pool.contenders()
 
@@ -132,7 +133,7 @@ def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: T
     stock.acquire()
 
     # Both threads release once. In the last round the other thread never runs.
-    for interrupt in at_each_switch(other, (taking,), stock.release, stock.release):
+    for interrupt in at_each_switch(other, (contended,), stock.release, stock.release):
         if not interrupt.happened:
             stock.release()
         assert not stock.contenders()
@@ -153,8 +154,8 @@ def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
         mails.append(Queue(client, "mail"))
         return lambda: mails[-1].put("hello")
 
-    for times in at_each_switch_halfway(other, (putting, receipts), make):
-        assert mails[-1].qsize() == times
+    for calls in at_each_switch_halfway(other, (producer, receipts), make):
+        assert mails[-1].qsize() == calls
 
 
 @pytest.mark.slow
@@ -165,11 +166,11 @@ def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
     limits: list[RateLimit] = []
 
     def make(client: Any) -> Work:
-        limits.append(RateLimit(client, "calls", 10, per=1e9))
+        limits.append(RateLimit(client, "calls", rate=10, per=1e9))
         return limits[-1].acquire
 
-    for times in at_each_switch_halfway(other, (change_log,), make):
-        assert round(limits[-1].available()) == 10 - times
+    for calls in at_each_switch_halfway(other, (change_log,), make):
+        assert round(limits[-1].available()) == 10 - calls
 
 
 def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> None:
@@ -189,7 +190,7 @@ def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> 
 
 def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the second thread's watcher replaced the first one's, which leaked until the client was closed."""
-    original = live.LiveViewBase._begin
+    original = views.LiveViewBase._begin
     refused: list[BaseException | None] = []
 
     async def begin(view: Any, *arguments: Any) -> None:
@@ -198,7 +199,7 @@ def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.Mo
         refused.append(other.submit(view.__enter__).exception())
         await original(view, *arguments)
 
-    monkeypatch.setattr(live.LiveViewBase, "_begin", begin)
+    monkeypatch.setattr(views.LiveViewBase, "_begin", begin)
     with coord.connect("memory://") as client, client.cache("settings/", prefix=True):
         assert isinstance(refused[0], coord.UsageError)
 
@@ -217,7 +218,7 @@ def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> 
             with settings, contextlib.suppress(ClosedError):
                 assert settings["settings/level"].text == "7"
 
-        for _ in at_each_switch(other, (live, cache), work, settings.close):
+        for _ in at_each_switch(other, (views, cache), work, settings.close):
             pass
 
 

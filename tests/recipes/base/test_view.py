@@ -17,13 +17,13 @@ from coord.recipes._base.views.view import FollowTask
 
 
 class Follower:
-    """Watches until the test gives it another instruction."""
+    """A follower whose only step calls `then`, and raises as if its watch had been closed."""
 
     snapshot = None
     age = 0.0
 
     def __init__(self) -> None:
-        self.then: Callable[[], object] = str
+        self.then: Callable[[], object] = lambda: None
 
     def diff(self, before: None, after: None) -> list[None]:
         return []

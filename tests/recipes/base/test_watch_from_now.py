@@ -5,8 +5,8 @@ The clock only advances while a call has nothing else to do, so one that returns
 
 `blocked.call` is a call of `client` that has to wait, for example for a lock that `other` holds, and `blocked.release`
 ends its wait. `prepare` builds that pair for one recipe. `at(client, moment, action)` runs an action at one `Moment` of
-the steps above, and `client.script`, a `ScriptedHub`, sets faults of the watch. `finish_without_delay` makes the call,
-and asserts that no time passed and that every action ran.
+the steps above, and `client.script` serves the client's watches, and can add faults. `finish_without_delay` makes the
+call, and asserts that no time passed and that every action ran.
 
 A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
 
@@ -272,7 +272,7 @@ def test_a_barrier_breaks_if_an_earlier_party_dies(
 
     at(client, moment, lambda: commit(other, Delete(root + b"1-1")))
     with pytest.raises(BarrierBroken):
-        finish_without_delay(client, Barrier(client, "step", 3, timeout=TIMEOUT).wait)
+        finish_without_delay(client, Barrier(client, "step", parties=3, timeout=TIMEOUT).wait)
 
 
 @pytest.mark.parametrize("moment", Moment)
@@ -294,7 +294,7 @@ def test_old_events_from_a_lagging_member_are_ignored(
     """The same call blocks twice. The second time, its watch is served by a member that lags, and replays the deletions
     from the first time, of keys that are now in use again. They must neither end the wait nor cause another watch.
     """
-    watchers = []
+    watcher_counts = []
     for lag in (0, 1000):
         blocked = prepare(client, other)
         client.script.behind = lag
@@ -303,9 +303,10 @@ def test_old_events_from_a_lagging_member_are_ignored(
         finish_without_delay(client, blocked.call)
 
         assert not client.while_waiting, "the call returned before its release"
-        watchers.append(len(client.script.started))
+        watcher_counts.append(len(client.script.started))
 
-    assert watchers[0] == watchers[1]
+    without_lag, with_lag = watcher_counts
+    assert with_lag == without_lag
 
 
 # --- requests
@@ -408,7 +409,7 @@ def test_a_lost_lease_ends_the_wait(client: ScriptedBackend, blocked: Blocked, s
 
     def end_lease() -> None:
         for session in client.sessions():
-            client.keeper.lose(session, "history")  # after this cause, no call starts over
+            client.keeper.lose(session, cause="history")  # after this cause, no call starts over
 
     def fail_read() -> None:
         client.failures.append(CallTimeout("no response"))
