@@ -35,7 +35,8 @@ def queue_entries(owners: str, below: bytes, below_readers: bytes = b"") -> list
     for revision, owner in enumerate(owners, 1):
         start = below_readers if owner.islower() else below
         value = json.dumps({"host": "h", "pid": 1, "task": owner.upper()}).encode()
-        found.append(KeyValue(start + b"/1-%d" % revision, value, revision, revision, 1, 1))
+        key = start + b"/1-%d" % revision
+        found.append(KeyValue(key, value, create_revision=revision, mod_revision=revision, version=1, lease=1))
     return found
 
 
@@ -64,12 +65,13 @@ def letter(contender: Contender) -> str:
 
 def edges(*locks: LockState) -> list[tuple[str, str]]:
     """Return the letter of each waiter, with the letters of those that it waits for."""
-    return [(letter(wait.waiter), "".join(map(letter, wait.blockers))) for wait in LockGraph(1, locks).waits()]
+    graph = LockGraph(revision=1, locks=locks)
+    return [(letter(wait.waiter), "".join(map(letter, wait.blockers))) for wait in graph.waits()]
 
 
 def cycles(*locks: LockState) -> list[str]:
     """Return each deadlock as the letters of its waiters."""
-    return ["".join(letter(wait.waiter) for wait in cycle) for cycle in LockGraph(1, locks).cycles()]
+    return ["".join(letter(wait.waiter) for wait in cycle) for cycle in LockGraph(revision=1, locks=locks).cycles()]
 
 
 @pytest.mark.parametrize(
@@ -100,8 +102,8 @@ def test_who_waits_for_whom() -> None:
     assert edges(rwlock("n", "abC")) == [("C", "BA")]
     assert edges(rwlock("n", "AbcD")) == [("B", "A"), ("C", "A"), ("D", "CB")]
     assert edges(rwlock("n", "ABc")) == [("B", "A"), ("C", "B")]
-    assert edges(semaphore("n", 2, "ABCD")) == [("C", "AB"), ("D", "C")]
-    assert edges(semaphore("n", 2, "AB"), lock("m", "A")) == []
+    assert edges(semaphore("n", permits=2, owners="ABCD")) == [("C", "AB"), ("D", "C")]
+    assert edges(semaphore("n", permits=2, owners="AB"), lock("m", "A")) == []
 
 
 def test_cycles() -> None:
@@ -122,21 +124,21 @@ def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
     """A and B hold the two permits, and C waits for one while it holds the lock "c". If only A waits for "c", B can
     still release its permit.
     """
-    assert cycles(semaphore("s", 2, "ABC"), lock("c", "CA")) == [], "holder B is not blocked"
-    assert cycles(semaphore("s", 2, "ABC"), lock("c", "CAB")) == ["AC"]
+    assert cycles(semaphore("s", permits=2, owners="ABC"), lock("c", "CA")) == [], "holder B is not blocked"
+    assert cycles(semaphore("s", permits=2, owners="ABC"), lock("c", "CAB")) == ["AC"]
 
 
 def test_str_of_a_wait() -> None:
-    (wait,) = LockGraph(1, (lock("shop", "AB"),)).waits()
+    (wait,) = LockGraph(revision=1, locks=(lock("shop", "AB"),)).waits()
     assert str(wait) == "B on h (pid 1) waits on 'shop' for A on h (pid 1)"
 
-    (either,) = LockGraph(1, (semaphore("pool", 2, "ABC"),)).waits()
+    (either,) = LockGraph(revision=1, locks=(semaphore("pool", permits=2, owners="ABC"),)).waits()
     assert str(either) == "C on h (pid 1) waits on 'pool' for A on h (pid 1) or B on h (pid 1)"
 
 
 def test_it_is_read_at_one_revision() -> None:
     """The graph of "shop/" has the three kinds of locks under that prefix, and neither "other" nor the application's
-    keys.
+    keys. Nothing is written during the read, so its revision is the store's.
     """
     sandbox = Sandbox()
     client = sandbox.client()
@@ -146,7 +148,7 @@ def test_it_is_read_at_one_revision() -> None:
         sandbox.server.txn(Txn(then=(Put(b"shop/a/ff"),)))  # as Go stores it, but without a lease
 
         client.requests.clear()
-        graph = run_blocking(read_graph(client, "shop/", None))
+        graph = run_blocking(read_graph(client, "shop/", deadline=None))
 
         assert [(state.name, state.kind, state.permits) for state in graph.locks] == [
             ("shop/a", "lock", 0),
@@ -157,7 +159,7 @@ def test_it_is_read_at_one_revision() -> None:
         assert graph.revision == sandbox.server.machine.revision
         assert len(client.requests) == 4  # three ranges, and their queue entries
 
-        whole_graph = run_blocking(read_graph(client, "", None))
+        whole_graph = run_blocking(read_graph(client, "", deadline=None))
         assert {state.name for state in whole_graph.locks} == {"shop/a", "shop/b", "shop/c", "other"}
 
 
@@ -166,9 +168,9 @@ def test_an_owner_without_metadata_is_identified_by_its_lease() -> None:
     client = sandbox.client()
 
     # A holder as Go's mutex stores it: the key names its lease, and the value is empty.
-    sandbox.server.grant(0x1F, 60)
-    sandbox.server.txn(Txn(then=(Put(b"shop/1f", b"", 0x1F),)))
-    (state,) = run_blocking(read_graph(client, "shop", None)).locks
+    sandbox.server.grant(lease=0x1F, ttl=60)
+    sandbox.server.txn(Txn(then=(Put(b"shop/1f", b"", lease=0x1F),)))
+    (state,) = run_blocking(read_graph(client, "shop", deadline=None)).locks
 
     assert who(state.contenders[0]) == "lease 1f"
 
@@ -184,7 +186,7 @@ def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(7):
         sandbox.server.put(b"shop/x%d" % number, b"")
 
-    graph = run_blocking(read_graph(client, "shop/", None))
+    graph = run_blocking(read_graph(client, "shop/", deadline=None))
     assert len(graph.locks) == len(held)
 
 
@@ -209,9 +211,10 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
         return response
 
     client.range = read_and_compact  # type: ignore[method-assign,assignment]  # the network between
-    graph = run_blocking(read_graph(client, "shop/", None))
+    graph = run_blocking(read_graph(client, "shop/", deadline=None))
 
-    assert graph.locks[0].contenders[0].key == held.key
+    (state,) = graph.locks
+    assert state.contenders[0].key == held.key
     assert graph.revision == sandbox.server.machine.revision
 
 
@@ -222,8 +225,8 @@ def test_a_holder_with_invalid_permits_is_still_listed(stored: bytes) -> None:
     client = sandbox.client()
     pool = Semaphore(client, "pool", 2)
     with pool as held:
-        sandbox.server.txn(Txn(then=(Put(held.key, stored, held.lease),)))
+        sandbox.server.txn(Txn(then=(Put(held.key, stored, lease=held.lease),)))
 
-        graph = run_blocking(read_graph(client, "pool", None))
+        graph = run_blocking(read_graph(client, "pool", deadline=None))
         assert graph.waits() == []
         assert [contender.holds for contender in pool.contenders()] == [True]

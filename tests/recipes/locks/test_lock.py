@@ -62,7 +62,8 @@ def test_a_write_is_rejected_if_the_key_belongs_to_a_later_acquisition(kind: Any
 
     with kind(client, "stock") as second:
         assert second.key == first.key
-        assert not client.sandbox.server.txn(delayed).succeeded
+        result = client.sandbox.server.txn(delayed)
+        assert not result.succeeded
 
 
 def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +79,10 @@ def test_a_lease_that_was_revoked_as_unused_is_replaced(monkeypatch: pytest.Monk
         return ticket(session, *args, **kwargs)
 
     monkeypatch.setattr(client, "ticket", ticket_after_pause)
-    assert Lock(client, "stock").acquire().release()
+    held = Lock(client, "stock").acquire()
+
+    was_held = held.release()
+    assert was_held
 
 
 def test_a_turn_that_is_confirmed_after_the_lease_has_expired_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -351,7 +355,8 @@ def test_contenders_are_listed_in_order_with_their_owners() -> None:
     with pytest.raises(LockTimeout):
         Lock(second, "stock", timeout=1).acquire()
 
-    holder, waiter = seen[0]
+    (contenders,) = seen
+    holder, waiter = contenders
     assert [holder.position, waiter.position] == [0, 1]
     assert holder.key == held.key
     assert holder.create_revision == held.fence
@@ -359,7 +364,7 @@ def test_contenders_are_listed_in_order_with_their_owners() -> None:
 
     assert holder.owner.pid == os.getpid()
     assert holder.owner.task == threading.current_thread().name
-    assert holder.owner.since > 1_600_000_000
+    assert holder.owner.since > 1_600_000_000  # a plausible Unix time
     assert str(os.getpid()) in str(holder.owner)
 
 
@@ -418,7 +423,7 @@ def test_the_holder_is_named(timeout: float) -> None:
 @pytest.mark.parametrize("value", [b"", b"12", b'{"host": "a", "since": 1e300}'])
 def test_a_holder_without_valid_metadata_is_not_named(value: bytes) -> None:
     sandbox = Sandbox()
-    sandbox.server.grant(0x1234, 10)
+    sandbox.server.grant(lease=0x1234, ttl=10)
 
     # A holder that another program has created.
     sandbox.server.txn(Txn(then=(Put(b"stock/1234", value, lease=0x1234),)))
@@ -451,7 +456,7 @@ def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failu
     """
     client = Sandbox().client()
 
-    # Each failure costs a pause of 0.1 s. After 11 the server responds again, and after 100 it is too late.
+    # Each failure costs a pause of 0.1 s. 11 of them last just until the deadline, and 100 also fail the last read.
     client.failures = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
     with pytest.raises(error):
         Lock(client, "stock", timeout=1.05).acquire()

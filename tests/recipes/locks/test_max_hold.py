@@ -43,13 +43,13 @@ def test_the_lock_is_lost_and_freed_unless_it_is_extended(kind: str) -> None:
     assert lock.holder().owner.label == "task 7"
 
     # An extension after 19 s allows another 20 s.
-    sleep(client, 19)
+    sleep(client, seconds=19)
     held.extend()
-    sleep(client, 19)
+    sleep(client, seconds=19)
     held.check()
 
     # Now 21 s have passed since the extension.
-    sleep(client, 2)
+    sleep(client, seconds=2)
     assert held.lost
     assert client.sandbox.server.keys(b"") == []
     with pytest.raises(LockLost, match="overdue"):
@@ -62,11 +62,11 @@ def test_nested_acquisitions_share_one_timer() -> None:
     lock = RLock(client, "stock", max_hold=20)
     outer = lock.acquire()
 
-    sleep(client, 15)
+    sleep(client, seconds=15)
     inner = lock.acquire()
 
     # 21 s have passed since the outer acquisition, though only 6 s since the inner one.
-    sleep(client, 6)
+    sleep(client, seconds=6)
     assert outer.cause == "overdue"
     assert inner.cause == "overdue"
     with pytest.raises(LockLost, match="overdue"):
@@ -82,5 +82,6 @@ async def test_an_asyncio_block_is_cancelled() -> None:
 
 @pytest.mark.parametrize("options", [{"max_hold": 0}, {"max_hold": "soon"}, {"label": 7}, {"label": "x" * 201}])
 def test_invalid_arguments(options: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match=next(iter(options))):
+    (option_name,) = options
+    with pytest.raises(UsageError, match=option_name):
         Lock(Sandbox().client(), "stock", **options)

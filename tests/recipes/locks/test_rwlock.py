@@ -41,7 +41,14 @@ def test_contenders_report_their_mode_and_whether_they_hold() -> None:
     # A queue of two readers, a writer and another reader.
     # The keys have the form coord/rwlocks/<name>/<r or w>/<lease>-<number>, and are ordered by their revisions.
     items = [
-        KeyValue(b"coord/rwlocks/n/%s/1-%d" % (kind, revision), b"", revision, revision, 1, 1)
+        KeyValue(
+            b"coord/rwlocks/n/%s/1-%d" % (kind, revision),
+            b"",
+            create_revision=revision,
+            mod_revision=revision,
+            version=1,
+            lease=1,
+        )
         for revision, kind in enumerate(b"r r w r".split(), 5)
     ]
 

@@ -45,7 +45,7 @@ def test_the_number_of_requests_for_a_permit() -> None:
 
     # A waiter gets its permit when the first holder releases.
     waiter = sandbox.client()
-    Semaphore(waiter, "other", 1).acquire().release()
+    Semaphore(waiter, "other", 1).acquire().release()  # gets a lease
     waiter.requests.clear()
     waiter.while_waiting.append(lambda: held[0].release())
     Semaphore(waiter, "pool", 2).acquire().release()
@@ -97,7 +97,7 @@ def test_nobody_overtakes_a_waiter_with_a_lower_limit(limit: int) -> None:
     waiter.while_waiting.append(overtake)
     Semaphore(waiter, "pool", 2, weight=2).acquire().release()
 
-    assert not waiter.while_waiting
+    assert not waiter.while_waiting, "the later caller never ran"
 
 
 @pytest.mark.parametrize("weight", [0, 4])
