@@ -19,7 +19,7 @@ class Client(DirectBackend):
 
 def client_of(sandbox: Sandbox) -> Client:
     """Add a client to the sandbox."""
-    client = Client(sandbox, len(sandbox.clients) + 1)
+    client = Client(sandbox, number=len(sandbox.clients) + 1)
     sandbox.clients.append(client)
     return client
 
@@ -35,7 +35,7 @@ class OtherCandidate:
     def __init__(self, sandbox: Sandbox, value: bytes) -> None:
         self.client = client_of(sandbox)
         sessions: list[Any] = []
-        self.client.keeper.request_session(10, sessions.append)
+        self.client.keeper.request_session(ttl=10, callback=sessions.append)
         self.client.keep()
         lease = sessions[0].lease
 

@@ -59,7 +59,8 @@ def test_each_campaign_has_its_own_time(monkeypatch: pytest.MonkeyPatch, continu
     else:
         election.leader_only(lead)()
 
-    assert times[1] >= times[0] + 60
+    first_start, second_start = times
+    assert second_start >= first_start + 60
 
 
 def test_a_block_leads_and_resigns() -> None:
@@ -231,9 +232,9 @@ def test_observing_reports_each_change_once() -> None:
 # --- reports
 
 
-def reports_of(election: Election, *, until: int, **arguments: Any) -> list[RoleReport]:
-    """Campaign, and return the first `until` reports."""
-    return [transition.report for transition in itertools.islice(election.transitions("me", **arguments), until)]
+def reports_of(election: Election, *, count: int, **arguments: Any) -> list[RoleReport]:
+    """Campaign, and return the first `count` reports."""
+    return [transition.report for transition in itertools.islice(election.transitions("me", **arguments), count)]
 
 
 def test_a_leader_reports_at_half_the_ttl() -> None:
@@ -241,7 +242,7 @@ def test_a_leader_reports_at_half_the_ttl() -> None:
     sandbox = Sandbox()
     before = sandbox.clock.now()
 
-    received = reports_of(Election(client_of(sandbox), "cron", ttl=10), until=3)
+    received = reports_of(Election(client_of(sandbox), "cron", ttl=10), count=3)
 
     assert received == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
     assert sandbox.clock.now() == pytest.approx(before + 10)
@@ -287,7 +288,7 @@ def test_a_follower_that_stops_iterating_leaves_the_queue() -> None:
     sandbox = Sandbox()
     held = Election(client_of(sandbox), "cron").campaign("other")
 
-    assert reports_of(Election(client_of(sandbox), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
+    assert reports_of(Election(client_of(sandbox), "cron"), count=1) == [RoleReport.FIRST_FOLLOWER]
     assert keys(sandbox) == [held.key]
 
 
@@ -363,7 +364,7 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
     inside `start`. Each pause is random, between half of its limit and the limit.
     """
     sandbox = Sandbox()
-    client = InlineClient(sandbox, 1)
+    client = InlineClient(sandbox, number=1)
     calls = list[tuple[float, int]]()
 
     @Election(client, "cron", ttl=600).leader_only
@@ -374,22 +375,25 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
         if len(calls) < 10:
             raise ConnectionError("the database is down")
 
-    getattr(job, control)()
+    if control == "start":
+        job.start()
+    else:
+        job.run()
 
     # The pause doubles after each failure, up to 60 s, and starts over after the long term.
     waits = [later - earlier for (earlier, _), (later, _) in itertools.pairwise(calls)]
-    waits[-1] -= 100
+    waits[-1] -= 100  # the long term itself
     limits = (1, 2, 4, 8, 16, 32, 60, 60, 1)
     assert all(limit / 2 <= wait <= limit for wait, limit in zip(waits, limits, strict=True))
 
-    assert len({term for _, term in calls}) == 10
+    assert len({term for _, term in calls}) == 10, "each call has a term of its own"
     assert caplog.text.count("ConnectionError: the database is down") == 9
     assert keys(sandbox) == []
 
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
     """`InlineClient` runs the background task inside `start`, so its result or error is visible immediately."""
-    client = InlineClient(Sandbox(), 1)
+    client = InlineClient(Sandbox(), number=1)
     led = list[Leadership]()
 
     # The next two requests fail with temporary errors.

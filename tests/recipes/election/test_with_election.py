@@ -56,6 +56,6 @@ def test_leaving_the_block_does_not_end_the_term_of_another_thread(client: coord
         first.resign()
         second = join_successor()
 
-    assert second.check()
+    assert second.check(), "the second thread must still lead"
     election.__exit__(None, None, None)
     assert election.leader() is None
