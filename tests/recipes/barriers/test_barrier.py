@@ -32,8 +32,8 @@ def sandbox_with_a_waiting_party() -> Sandbox:
 def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
     sandbox = sandbox_with_a_waiting_party()
     client = sandbox.client()
-    barrier = Barrier(client, "step", 2)
-    other = Barrier(sandbox.client(), "step", 2)
+    barrier = Barrier(client, "step", parties=2)
+    other = Barrier(sandbox.client(), "step", parties=2)
     assert barrier.n_waiting == 1
     assert barrier.broken is False
 
@@ -47,7 +47,8 @@ def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
     # Both parties reset the barrier with the same error. The other one does so while this one already waits.
     barrier.reset(caught.value)
     client.while_waiting += [lambda: other.reset(caught.value), other.wait]
-    assert barrier.wait() == 0, "the second reset does not break the new round"
+    position = barrier.wait()  # would raise if the second reset broke the new round
+    assert position == 0
     assert sandbox.server.keys(STEP) == [STEP + b"round"]
 
 
@@ -58,20 +59,20 @@ def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool
     """
     sandbox = Sandbox()
     client = sandbox.client()
-    other = Barrier(sandbox.client(), "step", 2)
+    other = Barrier(sandbox.client(), "step", parties=2)
 
     # The other party calls the method while this one waits.
-    client.while_waiting.append(getattr(other, method))
+    client.while_waiting.append(other.abort if method == "abort" else other.reset)
     with pytest.raises(BarrierBroken):
-        Barrier(client, "step", 2).wait()
+        Barrier(client, "step", parties=2).wait()
 
     assert other.broken is stays_broken
 
 
 def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
-    barrier = Barrier(Sandbox().client(), "step", 2, timeout=4)
+    barrier = Barrier(Sandbox().client(), "step", parties=2, timeout=4)
     with pytest.raises(WaitTimeout):
-        barrier.wait(0)
+        barrier.wait(timeout=0)
     assert not barrier.broken
 
     with pytest.raises(WaitTimeout) as caught:
@@ -89,12 +90,12 @@ def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
     # Once the party waits, every request fails.
     client.while_waiting.append(lambda: client.failures.extend([CallTimeout("cut off")] * 40))
     with pytest.raises(OutcomeUnknown):
-        Barrier(client, "step", 2).wait(4)
+        Barrier(client, "step", parties=2).wait(timeout=4)
 
 
 def test_a_failing_action_breaks_the_barrier() -> None:
     """The caller is the second of two parties, so it runs the action, which divides by zero."""
-    barrier = Barrier(sandbox_with_a_waiting_party().client(), "step", 2, lambda: 1 // 0)
+    barrier = Barrier(sandbox_with_a_waiting_party().client(), "step", parties=2, action=lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         barrier.wait()
     assert barrier.broken
@@ -102,7 +103,7 @@ def test_a_failing_action_breaks_the_barrier() -> None:
 
 def test_a_different_number_of_parties_is_rejected() -> None:
     with pytest.raises(UsageError, match="2 parties, got 3"):
-        Barrier(sandbox_with_a_waiting_party().client(), "step", 3).wait()
+        Barrier(sandbox_with_a_waiting_party().client(), "step", parties=3).wait()
 
 
 def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:
@@ -111,4 +112,4 @@ def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:
     # The barrier's keys are deleted while the party waits.
     client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(STEP, STEP + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
-        Barrier(client, "step", 2).wait()
+        Barrier(client, "step", parties=2).wait()

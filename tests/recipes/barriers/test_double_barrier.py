@@ -24,8 +24,8 @@ ROOT = b"coord/double-barriers/round/"
 def test_entering_and_leaving_wait_for_the_group() -> None:
     sandbox = Sandbox()
     client = sandbox.client()
-    first = DoubleBarrier(client, "round", 2, timeout=3)
-    last = DoubleBarrier(sandbox.client(), "round", 2)
+    first = DoubleBarrier(client, "round", parties=2, timeout=3)
+    last = DoubleBarrier(sandbox.client(), "round", parties=2)
 
     # Alone, the first party cannot enter.
     with pytest.raises(WaitTimeout):
@@ -44,6 +44,8 @@ def test_entering_and_leaving_wait_for_the_group() -> None:
     # Alone, it cannot leave either.
     with pytest.raises(WaitTimeout):
         first.leave()
+
+    # It has left all the same, so the last party need not wait. That one can leave only once.
     last.leave()
     with pytest.raises(NotOwner):
         last.leave()
@@ -55,20 +57,21 @@ def test_an_exception_leaves_without_waiting() -> None:
     sandbox = Sandbox()
     sandbox.server.put(ROOT + b"1-1", b"waits for 2")  # another party
 
+    # A caller that expects a group of another size is refused.
     with pytest.raises(UsageError, match="2 parties, got 3"):
-        DoubleBarrier(sandbox.client(), "round", 3).enter()
+        DoubleBarrier(sandbox.client(), "round", parties=3).enter()
 
-    with pytest.raises(ZeroDivisionError), DoubleBarrier(sandbox.client(), "round", 2):
+    with pytest.raises(ZeroDivisionError), DoubleBarrier(sandbox.client(), "round", parties=2):
         raise ZeroDivisionError
     assert sandbox.server.keys(ROOT) == [ROOT + b"1-1"]
 
 
 def test_a_lost_key_or_lease_is_reported() -> None:
     client = Sandbox().client()
-    with pytest.raises(LeaseLost), DoubleBarrier(client, "round", 1):
+    with pytest.raises(LeaseLost), DoubleBarrier(client, "round", parties=1):
         client.lose()  # the client's lease is lost
 
     # The barrier's keys are deleted while the party waits.
     client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(ROOT, ROOT + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
-        DoubleBarrier(client, "round", 2).enter()
+        DoubleBarrier(client, "round", parties=2).enter()

@@ -14,7 +14,7 @@ import pytest
 from coord.errors import OutcomeUnknown, UsageError
 from coord.ops import Delete, Txn
 from coord.types import Latch
-from tests.recipes.faults import lose_responses
+from tests.recipes.faults import APPLIED, lose_responses
 from tests.support.direct_backend import Sandbox
 
 
@@ -23,8 +23,8 @@ def test_a_different_initial_count_is_rejected() -> None:
     refused, and leaves no key.
     """
     sandbox = Sandbox()
-    Latch(sandbox.client(), "ready", 3).count_down()
-    other = Latch(sandbox.client(), "ready", 2)
+    Latch(sandbox.client(), "ready", count=3).count_down()
+    other = Latch(sandbox.client(), "ready", count=2)
 
     for method in (other.count_down, other.wait, other.count):
         with pytest.raises(UsageError, match="2 of 3"):
@@ -46,8 +46,8 @@ def test_a_receipt_that_a_late_request_creates_again_proves_nothing() -> None:
         sandbox.server.txn(client.requests[0])
 
     # The second write, which counts down, is applied, but its response is lost.
-    lose_responses(client, True, skip=1, then=recreate_receipt)
+    lose_responses(client, APPLIED, skip=1, then=recreate_receipt)
     with pytest.raises(OutcomeUnknown):
-        Latch(client, "ready", 3).count_down(timeout=1)
+        Latch(client, "ready", count=3).count_down(timeout=1)
 
-    assert Latch(client, "ready", 3).count() == 2
+    assert Latch(client, "ready", count=3).count() == 2
