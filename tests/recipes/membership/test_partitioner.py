@@ -90,6 +90,7 @@ class Member:
         self.client = Client(sandbox, number)
 
     def release(self) -> None:
+        # The first task follows the group, and `catch_up` stands in for it.
         for program in self.client.programs[1:]:
             run_blocking(program(self.client))
         del self.client.programs[1:]
@@ -147,37 +148,37 @@ def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:
         del dropped
 
         with client.partitioner("orders", shards=2) as part:
-            until(lambda: len(part.owned) == 2, "nobody works on the shards of the first one")
+            until(lambda: len(part.owned) == 2, "the second partitioner owns both shards")
 
 
 def test_shards_are_released_after_the_grace_period() -> None:
     sandbox = Sandbox()
-    first, member = join_group(sandbox, 1, on_release=lambda shards: None, grace=3)
-    kept = first.owned[3]
+    first, member = join_group(sandbox, number=1, on_release=lambda shards: None, grace=3)
+    moving = first.owned[3]  # the shards 2 and 3 will go to the second member
 
     # A second member joins. The first one's `on_release` has not run, so it keeps the shard for the grace period.
-    second, _ = join_group(sandbox, 2)
+    second, _ = join_group(sandbox, number=2)
     catch_up(first)
-    kept.check()
-    assert 0 < kept.remaining() <= 3
+    moving.check()
+    assert 0 < moving.remaining() <= 3
 
     sandbox.clock.move_to(sandbox.clock.now() + 3)
     with pytest.raises(ShardLost):
-        kept.check()
+        moving.check()
 
     # The first member's background work deletes the keys.
     member.client.keep()
     catch_up(second)
     assert sorted(second.owned) == [2, 3]
-    member.release()
+    member.release()  # a late `on_release` is harmless
 
 
 def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixture) -> None:
     """The first member must give two of its four shards to the second, and its callback divides by zero."""
     sandbox = Sandbox()
-    first, member = join_group(sandbox, 1, on_release=lambda shards: 1 // 0)
+    first, member = join_group(sandbox, number=1, on_release=lambda shards: 1 // 0)
 
-    second, _ = join_group(sandbox, 2)
+    second, _ = join_group(sandbox, number=2)
     catch_up(first)
     member.release()
 
@@ -188,7 +189,7 @@ def test_shards_are_released_if_on_release_fails(caplog: pytest.LogCaptureFixtur
 
 def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
     sandbox = Sandbox()
-    part, _ = join_group(sandbox, 1)
+    part, _ = join_group(sandbox, number=1)
     shard = part.owned[1]
 
     sandbox.server.txn(Txn(then=(Delete(shard.key),)))
@@ -210,10 +211,11 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     reported: list[int] = []
 
     # Three members use 4 shards, and one uses 6.
-    old = [join_group(sandbox, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
-    old += [join_group(sandbox, 2), join_group(sandbox, 3)]
-    new = [join_group(sandbox, 4, shards=6)]
+    old = [join_group(sandbox, number=1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
+    old += [join_group(sandbox, number=2), join_group(sandbox, number=3)]
+    new = [join_group(sandbox, number=4, shards=6)]
     parts = [part for part, _ in old + new]
+    _, first_member = old[0]  # the only one with `on_release`
 
     def owned() -> list[int]:
         """Let all members process their events, and return how many shards each owns."""
@@ -222,22 +224,24 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
         return [len(part.owned) for part in parts]
 
     owned()
-    old[0][1].release()  # it finishes work on the shards that move to others
+    first_member.release()  # it finishes work on the shards that move to others
     assert owned() == [2, 1, 1, 0]
     assert caplog.text.count("this one uses 6, and owns none") == 1
 
+    # The third of the old members leaves.
     close(parts.pop(2))
     assert owned() == [2, 2, 0], "the existing members must keep their shards"
 
     # Once most members use 6 shards, the group switches.
-    new += [join_group(sandbox, 5, shards=6), join_group(sandbox, 6, shards=6)]
+    new += [join_group(sandbox, number=5, shards=6), join_group(sandbox, number=6, shards=6)]
     parts += [part for part, _ in new[1:]]
     assert owned() == [0, 0, 0, 0, 0], "the first one has not finished with its shards"
 
-    old[0][1].release()
+    first_member.release()
     assert reported == [2, 3, 0, 1]
     assert owned() == [0, 0, 2, 2, 2]
 
+    # The last two old members leave.
     for _ in range(2):
         close(parts.pop(0))
     assert owned() == [2, 2, 2]
@@ -252,7 +256,7 @@ def test_foreign_keys_are_ignored() -> None:
     sandbox.server.put(GROUP + b"shards/4/x/1-1", b"y")
     sandbox.server.put(GROUP + b"shards/4/1", b"y")
 
-    part, _ = join_group(sandbox, 1)
+    part, _ = join_group(sandbox, number=1)
     assert sorted(part.owned) == [0, 1, 2, 3]
 
 
@@ -261,7 +265,7 @@ def test_changes() -> None:
     gained again.
     """
     sandbox = Sandbox()
-    part, _ = join_group(sandbox, 1, shards=1)
+    part, _ = join_group(sandbox, number=1, shards=1)
     changes = part.changes()
 
     first = next(changes)
@@ -275,9 +279,9 @@ def test_changes() -> None:
 
 def test_the_number_of_requests_for_joining_a_group() -> None:
     sandbox = Sandbox()
-    _, member = join_group(sandbox, 1)
+    _, member = join_group(sandbox, number=1)
 
-    # Two reads and a claim for each shard. The keeper puts the member's key.
+    # Two reads, and then one claim for each of the 4 shards. The keeper puts the member's key.
     assert len(member.client.requests) == 2 + 4
 
 
@@ -300,11 +304,11 @@ def test_rebalancing_happens_as_often_with_many_shards_as_with_few(plans: list[i
     not be repeated for each of the 500 events.
     """
     sandbox = Sandbox()
-    first, _ = join_group(sandbox, 1, shards=500)
+    first, _ = join_group(sandbox, number=1, shards=500)
     catch_up(first)
     assert len(plans) <= 2, "expected one plan for joining, and one for the member's own claims"
 
-    second, _ = join_group(sandbox, 2, shards=500)
+    second, _ = join_group(sandbox, number=2, shards=500)
     for part in (first, second, first, second):
         catch_up(part)
 
@@ -318,7 +322,7 @@ def test_a_stream_of_events_does_not_prevent_rebalancing(monkeypatch: pytest.Mon
     rebalances, but must stop collecting and claim the shard again.
     """
     sandbox = Sandbox()
-    part, member = join_group(sandbox, 1)
+    part, member = join_group(sandbox, number=1)
     catch_up(part)
     taken = part.owned[1]
 
@@ -353,7 +357,7 @@ def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
     sandbox = Sandbox()
     began = sandbox.clock.now()
 
-    part = Partitioner(SlowClient(sandbox, 1), "orders", 40, timeout=2).__enter__()
+    part = Partitioner(SlowClient(sandbox, number=1), "orders", shards=40, timeout=2).__enter__()
     assert sandbox.clock.now() - began < 2.2
     assert 15 <= len(part.owned) <= 20
 
@@ -364,8 +368,8 @@ def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
 def test_long_series_of_claims_are_interrupted() -> None:
     """A member claims shards for about 1 s at a time, so one step of its background task gets about 10 of them."""
     sandbox = Sandbox()
-    first, _ = join_group(sandbox, 1, shards=40)
-    second = Partitioner(SlowClient(sandbox, 2), "orders", 40).__enter__()
+    first, _ = join_group(sandbox, number=1, shards=40)
+    second = Partitioner(SlowClient(sandbox, number=2), "orders", shards=40).__enter__()
 
     # The first member leaves, so the second has 40 shards to claim, at 0.1 s each.
     close(first)
@@ -382,8 +386,8 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
     which is patched to make those claims in the middle of that loop.
     """
     sandbox = Sandbox()
-    first, _ = join_group(sandbox, 1)
-    second, _ = join_group(sandbox, 2)
+    first, _ = join_group(sandbox, number=1)
+    second, _ = join_group(sandbox, number=2)
     catch_up(first)
     catch_up(second)
 
@@ -403,7 +407,7 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
 
 
 def test_invalid_arguments() -> None:
-    client = Client(Sandbox(), 1)
+    client = Client(Sandbox(), number=1)
 
     for shards in (0, True, "4", 100_001):
         with pytest.raises(UsageError):
@@ -413,7 +417,7 @@ def test_invalid_arguments() -> None:
         with pytest.raises(UsageError):
             Partitioner(client, **{"name": "orders", "shards": 4, **wrong})  # type: ignore[arg-type]  # as above
 
-    part = Partitioner(client, "orders", 4)
+    part = Partitioner(client, "orders", shards=4)
     assert part.name == "orders"
     assert part.shards == 4
     with pytest.raises(UsageError):
