@@ -61,7 +61,7 @@ def test_not_twice_at_the_same_time() -> None:
 
 def test_once_per_period_counted_from_the_beginning() -> None:
     sandbox = Sandbox()
-    unique = Unique(sandbox.client(), "sync", period="10m", ttl=3600)
+    unique = Unique(sandbox.client(), "sync", period="10m", ttl=3600)  # the lease outlasts the clock's jumps
     begin = sandbox.clock.now()
 
     # The run takes 60 s.
@@ -75,7 +75,7 @@ def test_once_per_period_counted_from_the_beginning() -> None:
     with pytest.raises(AlreadyDone), unique:
         fails()
 
-    # The period of 600 s counts from its beginning.
+    # The period of 600 s counts from the beginning of the run, and not from its end.
     sandbox.clock.move_to(begin + 595)
     sandbox.server.expire()
     assert unique.run(fails) is None
@@ -124,7 +124,7 @@ def test_waiting_for_the_other_run_and_for_the_period() -> None:
 
     # When the waiter runs, its own key is the only one.
     assert waiting.run(lambda: len(keys(sandbox))) == 1
-    assert not waiter.while_waiting
+    assert not waiter.while_waiting, "the waiter must not run before both have ended"
     assert keys(sandbox) == []
 
     # A period that does not end outlasts the timeout.
