@@ -38,7 +38,7 @@ class IdleHandle:
 
 def client_of(sandbox: Sandbox) -> Client:
     """Add a client to the sandbox."""
-    client = Client(sandbox, len(sandbox.clients) + 1)
+    client = Client(sandbox, number=len(sandbox.clients) + 1)
     sandbox.clients.append(client)
     return client
 

@@ -12,6 +12,10 @@ from coord.errors import OutcomeUnknown
 from coord.ops import Txn
 from tests.support.direct_backend import DirectBackend, Sandbox
 
+# For `lose_responses`: whether the server applies the write whose response is lost.
+APPLIED = True
+NOT_APPLIED = False
+
 
 def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: Callable[[], object] = int) -> None:
     """Make the client's next writes raise `OutcomeUnknown`.

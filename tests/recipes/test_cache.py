@@ -1,6 +1,6 @@
 """Caches: lookups, snapshots, waiting for a revision, the memory limit. No network.
 
-The background task of a cache never runs here, so the cache sees a write only when the test calls `catch_up(cache)`. An
+The background task of a cache never runs here, so it gets events only when the test calls `catch_up(cache)`. An
 empty store is at revision 1, and each write adds one.
 
 A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
@@ -41,7 +41,7 @@ def delete(sandbox: Sandbox, key: bytes) -> int:
 
 def test_lookups_send_no_request() -> None:
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"app/b", b"2")
     sandbox.server.put(b"app/a", b"1")
 
@@ -72,7 +72,7 @@ def test_lookups_send_no_request() -> None:
 def test_one_key() -> None:
     """Without `prefix=True`, the cache follows only "app", and not the keys below it."""
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"app", b"1")
     sandbox.server.put(b"app/x", b"1")
 
@@ -80,25 +80,25 @@ def test_one_key() -> None:
         assert list(cache) == [b"app"]
 
         sandbox.server.put(b"app", b"2")
-        assert [change.after and change.after.value for change in catch_up(cache)] == [b"2"]
+        changes = catch_up(cache)
+        assert [change.after and change.after.value for change in changes] == [b"2"]
         assert cache["app"].value == b"2"
 
 
 def test_changes_begin_with_the_existing_keys() -> None:
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"app/a", b"1")
 
     with KeyCache(client, "app/", prefix=True) as cache:
         changes = cache.changes()
 
-        # A change has the key, the item before, the item after, and the revision.
-        assert next(changes) == CacheChange(b"app/a", None, cache["app/a"], 2)
+        assert next(changes) == CacheChange(b"app/a", before=None, after=cache["app/a"], revision=2)
 
         before = cache["app/a"]
         revision = delete(sandbox, b"app/a")
         catch_up(cache)
-        assert next(changes) == CacheChange(b"app/a", before, None, revision)
+        assert next(changes) == CacheChange(b"app/a", before=before, after=None, revision=revision)
 
 
 def test_waiting_for_own_writes() -> None:
@@ -106,14 +106,17 @@ def test_waiting_for_own_writes() -> None:
     changed. If it has, the call must wait for the event.
     """
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     with KeyCache(client, "app/", prefix=True) as cache:
         # The revision of an unrelated write takes one request to confirm.
         sandbox.server.put(b"elsewhere", b"1")
         client.requests.clear()
-        assert cache.wait_for(2).revision == 2
+        snapshot = cache.wait_for(2)
+        assert snapshot.revision == 2
         assert len(client.requests) == 1
-        assert cache.wait_for(2).revision == 2
+
+        snapshot = cache.wait_for(2)
+        assert snapshot.revision == 2
         assert len(client.requests) == 1, "expected no request for a revision that the cache has"
 
         # A write in the range must arrive as an event.
@@ -137,7 +140,7 @@ def test_waiting_for_own_writes() -> None:
 def test_events_before_a_confirmed_revision_are_ignored() -> None:
     """Applying the late event of the put would take the cache back to an older revision, with a key that is gone."""
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     with KeyCache(client, "app/", prefix=True) as cache:
         # The key comes and goes, and `wait_for` confirms the revision by a read before the events arrive.
         sandbox.server.put(b"app/a", b"1")
@@ -152,7 +155,7 @@ def test_events_before_a_confirmed_revision_are_ignored() -> None:
 def test_age() -> None:
     """The age is the time without contact with the server. A cache is stale after 20 s of that."""
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     with KeyCache(client, "app/", prefix=True) as cache:
         assert cache.age == 0
         assert cache.stale is False
@@ -163,7 +166,7 @@ def test_age() -> None:
 
 
 def test_invalid_arguments() -> None:
-    client = Client(Sandbox(), 1)
+    client = Client(Sandbox(), number=1)
     with pytest.raises(UsageError):
         KeyCache(client, "")
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):

@@ -1,6 +1,6 @@
 """Transactions: reads, commits, conflicts, and lost responses.
 
-`client.stm(function)` runs the function, and commits its writes if the keys that it read are unchanged. Otherwise it
+`client.stm(function)` runs the function, and commits its writes if no other client has interfered. Otherwise it
 runs the function again. `add` is such a function: it increments the key "n", and returns the new number. Writes to
 `sandbox.server` stand for other clients.
 
@@ -26,7 +26,7 @@ from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.stm import Transaction
 from coord.recipes._methods import AsyncRecipes
 from coord.recipes.stm import AsyncTransaction
-from tests.recipes.faults import lose_responses
+from tests.recipes.faults import APPLIED, NOT_APPLIED, lose_responses
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 
@@ -67,7 +67,12 @@ def test_own_writes_are_visible() -> None:
         # A buffered write has no revision yet, and reading it back does not count as a read.
         return seen.text, seen.mod_revision, txn.get("a"), repr(txn)
 
-    assert Client(sandbox, 1).stm(work) == ("2", 0, None, "<Transaction reads=0 writes=2>")
+    text, revision, deleted_item, shown = Client(sandbox, number=1).stm(work)
+
+    assert text == "2"
+    assert revision == 0
+    assert deleted_item is None
+    assert shown == "<Transaction reads=0 writes=2>"
 
     assert value(sandbox, b"a") is None
     assert value(sandbox, b"b") == b"2"
@@ -83,6 +88,7 @@ def test_everything_is_read_at_one_revision() -> None:
     seen: list[tuple[str, ...]] = []
 
     def work(txn: Transaction) -> None:
+        """Read "a" and "b". During the first run, another client changes "b" in between."""
         first = txn.get("a")
         if len(seen) == 0:
             sandbox.server.put(b"b", b"2")
@@ -91,12 +97,14 @@ def test_everything_is_read_at_one_revision() -> None:
         assert second is not None
         seen.append((first.text, second.text))
 
-    Client(sandbox, 1).stm(work)
+    # The function runs only once, because a transaction without writes has no commit that could conflict.
+    Client(sandbox, number=1).stm(work)
+    assert seen == [("1", "1")]
 
-    assert seen == [("1", "1")], "without writes, nothing needs to be compared"
-
+    # Start again from the same values, at the weaker level.
+    sandbox.server.put(b"b", b"1")
     seen.clear()
-    Client(sandbox, 2).stm(work, isolation="repeatable_reads")
+    Client(sandbox, number=2).stm(work, isolation="repeatable_reads")
     assert seen == [("1", "2")]
 
 
@@ -118,11 +126,11 @@ def conflicting_increment(sandbox: Sandbox, times: int, key: bytes = b"n") -> Ca
 
 def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"n", b"1")
 
     # Another client multiplies the result by ten during the first two runs: 2 becomes 20, and 21 becomes 210.
-    assert client.stm(conflicting_increment(sandbox, 2)) == 211
+    assert client.stm(conflicting_increment(sandbox, times=2)) == 211
 
     # A failed commit returns the new values, so only the first run reads.
     kinds = [type(request).__name__ for request in client.requests]
@@ -132,17 +140,17 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
 def test_conflicts_in_all_runs_raise() -> None:
     """Another client changes "n" during every run, so the call ends at `max_attempts` or at its timeout."""
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
 
     with pytest.raises(TxnConflict) as caught:
-        client.stm(conflicting_increment(sandbox, 100), max_attempts=3)
+        client.stm(conflicting_increment(sandbox, times=100), max_attempts=3)
     assert caught.value.attempts == 3
     assert caught.value.keys == (b"n",)
     assert caught.value.retryable is True
 
     began = sandbox.clock.now()
     with pytest.raises(TxnConflict):
-        client.stm(conflicting_increment(sandbox, 1000), max_attempts=1000, timeout=2)
+        client.stm(conflicting_increment(sandbox, times=1000), max_attempts=1000, timeout=2)
     assert sandbox.clock.now() <= began + 2
 
 
@@ -161,11 +169,11 @@ def test_the_strictest_level_compares_writes_too() -> None:
         txn.put("b", "mine")
 
     ran: list[int] = []
-    Client(sandbox, 1).stm(work)
+    Client(sandbox, number=1).stm(work)
     assert len(ran) == 2
 
     ran.clear()
-    Client(sandbox, 2).stm(work, isolation="serializable")
+    Client(sandbox, number=2).stm(work, isolation="serializable")
     assert len(ran) == 1
 
 
@@ -174,16 +182,16 @@ def test_read_committed_compares_nothing() -> None:
     second run.
     """
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"n", b"1")
-    assert client.stm(conflicting_increment(sandbox, 5), isolation="read_committed") == 2
+    assert client.stm(conflicting_increment(sandbox, times=5), isolation="read_committed") == 2
     assert value(sandbox, b"n") == b"2"
 
 
 def test_prefetch() -> None:
     """The prefetched keys are read in one request, without duplicates, and the function's reads need no other."""
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"a", b"1")
 
     client.stm(lambda txn: [txn.get(key) for key in ("a", "b", b"c")], prefetch=("a", b"b", "c", "a"))
@@ -197,7 +205,7 @@ def test_prefetch() -> None:
 
 def test_an_error_of_the_function_ends_the_transaction() -> None:
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     kept: list[Transaction] = []
 
     def fails(txn: Transaction) -> None:
@@ -209,6 +217,7 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
         client.stm(fails)
     assert value(sandbox, b"a") is None
 
+    # The transaction object is useless afterwards.
     with pytest.raises(UsageError, match="has already returned"):
         kept[0].put("a")
     with pytest.raises(UsageError, match="has already returned"):
@@ -220,16 +229,16 @@ def test_a_commit_with_a_lost_response_is_retried_if_the_result_can_be_verified(
     again.
     """
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"n", b"1")
 
     # The commit never arrives, so the retry succeeds.
-    lose_responses(client, False)
+    lose_responses(client, NOT_APPLIED)
     assert client.stm(add) == 2
     assert value(sandbox, b"n") == b"2"
 
     # The commit is applied, so the retry finds a changed key, and cannot tell who changed it.
-    lose_responses(client, True)
+    lose_responses(client, APPLIED)
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
     assert value(sandbox, b"n") == b"3", "it was committed once"
@@ -240,10 +249,10 @@ def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
     applied, and the function can safely run again.
     """
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
     sandbox.server.put(b"n", b"1")
     sandbox.server.put(b"m", b"1")
-    lose_responses(client, False)  # the first commit never arrives
+    lose_responses(client, NOT_APPLIED)  # the first commit never arrives
     ran: list[int] = []
 
     def work(txn: Transaction) -> None:
@@ -264,8 +273,8 @@ def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
     copy of the commit could apply the write twice.
     """
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
-    lose_responses(client, False)  # the first commit never arrives
+    client = Client(sandbox, number=1)
+    lose_responses(client, NOT_APPLIED)  # the first commit never arrives
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
     assert value(sandbox, b"n") is None
@@ -273,7 +282,7 @@ def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
 
 def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
     sandbox = Sandbox()
-    client = Client(sandbox, 1)
+    client = Client(sandbox, number=1)
 
     client.failures.append(Unavailable("down"))
     client.stm(lambda txn: txn.put("a", "1"))
@@ -305,12 +314,12 @@ def test_after_a_compaction_it_runs_again() -> None:
         assert item is not None
         return item.text
 
-    assert Client(sandbox, 1).stm(work) == "1"
+    assert Client(sandbox, number=1).stm(work) == "1"
     assert len(ran) == 2
 
 
 def test_invalid_arguments() -> None:
-    client = Client(Sandbox(), 1)
+    client = Client(Sandbox(), number=1)
     for wrong in (
         {"max_attempts": 0},
         {"max_attempts": True},
@@ -347,4 +356,4 @@ async def test_concurrent_first_reads_use_one_revision() -> None:
     async def both(txn: AsyncTransaction) -> list[str]:
         return [item.text for item in await asyncio.gather(txn.get("a"), txn.get("b")) if item is not None]
 
-    assert await Interleaved(sandbox, 1).stm(both) == ["100", "0"]
+    assert await Interleaved(sandbox, number=1).stm(both) == ["100", "0"]

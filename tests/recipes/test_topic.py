@@ -38,7 +38,7 @@ from coord.errors import (
 from coord.ops import Delete, Get, Put, Txn
 from coord.recipes._blocking.topic import Topic
 from coord.recipes.topic import TopicKeys
-from tests.recipes.faults import lose_responses
+from tests.recipes.faults import APPLIED, lose_responses
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 KEYS = TopicKeys("t")
@@ -77,7 +77,8 @@ def test_publish_sends_one_request(client: Any) -> None:
     first = topic.publish("x")
 
     client.requests.clear()
-    assert topic.publish(b"y") == first + 1
+    second = topic.publish(b"y")
+    assert second == first + 1
     assert len(client.requests) == 1
 
 
@@ -93,7 +94,10 @@ def test_trimming_sends_two_requests_now_and_then(sandbox: Sandbox, client: Any)
 
     assert 400 < len(client.requests) <= 400 + 2 * 31
     assert stored(sandbox) >= 100
-    assert texts(topic.subscribe(from_revision=0).open(), stored(sandbox))[-1] == "399"
+
+    # The newest messages are the ones that remain.
+    remaining = texts(topic.subscribe(from_revision=0).open(), count=stored(sandbox))
+    assert remaining[-1] == "399"
 
 
 def test_many_old_messages_are_trimmed_in_batches(sandbox: Sandbox, client: Any) -> None:
@@ -148,7 +152,7 @@ def test_a_message_that_was_trimmed_before_the_second_attempt_is_not_published_a
     others = Topic(sandbox.client(), "t", keep=1)
 
     # The write is applied, but its response is lost. Before the retry, others publish enough to trim it.
-    lose_responses(client, True, then=lambda: [others.publish("y") for _ in range(5)])
+    lose_responses(client, APPLIED, then=lambda: [others.publish("y") for _ in range(5)])
     with pytest.raises(OutcomeUnknown, match="already been trimmed"):
         Topic(client, "t", keep=1).publish("x")
 
@@ -218,29 +222,29 @@ def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplo
 
 def test_subscribe_from_the_start_from_a_position_and_from_now(client: Any) -> None:
     topic = Topic(client, "t")
-    now = topic.subscribe()
+    from_now = topic.subscribe()
     with pytest.raises(UsageError, match="not open"):
-        now.receive()
+        from_now.receive()
 
-    with now:
+    with from_now:
         first = topic.publish("a")
         topic.publish("b")
 
         everything = topic.subscribe(from_revision=0).open()
-        assert texts(everything, 1) == ["a"]
+        assert texts(everything, count=1) == ["a"]
 
         # The position is the revision at which a later subscription would resume.
         assert everything.position == first + 1
-        assert texts(topic.subscribe(from_revision=everything.position).open(), 1) == ["b"]
+        assert texts(topic.subscribe(from_revision=everything.position).open(), count=1) == ["b"]
 
-        assert texts(now, 2) == ["a", "b"]
+        assert texts(from_now, count=2) == ["a", "b"]
         with pytest.raises(WaitTimeout):
-            now.receive(timeout=1)
-        assert "position=" in repr(now)
+            from_now.receive(timeout=1)
+        assert "position=" in repr(from_now)
 
-    assert list(now) == [], "a closed subscription yields nothing"
+    assert list(from_now) == [], "a closed subscription yields nothing"
     with pytest.raises(ClosedError):
-        now.receive()
+        from_now.receive()
 
 
 def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
@@ -254,7 +258,7 @@ def test_a_position_newer_than_the_store_is_refused(client: Any) -> None:
     with pytest.raises(ClusterReset, match="current revision"):
         next(ahead)
 
-    assert texts(ahead, 1) == ["a"], "continues with the retained messages"
+    assert texts(ahead, count=1) == ["a"], "continues with the retained messages"
 
 
 def test_keys_of_other_programs_are_reported_once(
@@ -268,14 +272,14 @@ def test_keys_of_other_programs_are_reported_once(
     topic.publish("a")
 
     for _ in range(2):
-        assert texts(topic.subscribe(from_revision=0).open(), 1) == ["a"]
+        assert texts(topic.subscribe(from_revision=0).open(), count=1) == ["a"]
 
-    with topic.subscribe() as now:
+    with topic.subscribe() as from_now:
         sandbox.server.txn(Txn(then=(Delete(KEYS.start + b"x"),)))
         sandbox.server.put(KEYS.start + b"x", b"?")
         sandbox.server.put(KEYS.start + b"x", b"again")
         topic.publish("b")
-        assert texts(now, 1) == ["b"]
+        assert texts(from_now, count=1) == ["b"]
 
     assert len(caplog.records) == 3
 
@@ -331,7 +335,7 @@ def test_close_ends_an_iteration_that_reads_kept_messages(sandbox: Sandbox, clie
     client.while_waiting.append(subscription.close)
 
     assert list(subscription) == []
-    assert client.hub.watchers == {}
+    assert client.hub.watchers == {}, "no watch may be left open"
 
 
 def test_polling_an_idle_subscription_sends_no_requests(client: DirectBackend) -> None:
