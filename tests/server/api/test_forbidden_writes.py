@@ -1,8 +1,8 @@
-"""An unauthorized write costs nothing: it is not validated, never enters the log, and raises no alarm.
+"""An unauthorized write is cheap: it is refused before the costly checks, enters no log, and raises no alarm.
 
 `api` is an in-memory member whose handlers are called directly. After `enable_authentication`, the token "ann" is a
-user without permissions, and an empty token is an anonymous caller. `WRITES` has one request for each method that
-writes keys.
+user without permissions, and an empty token is an anonymous caller. `WRITES` has one request for each method of
+the KV, lock and election services that writes keys.
 
 `hold_read_barrier` makes the member seem behind the leader until the test resolves the barrier. `required=True` is
 --require-auth: while authentication is disabled, the server serves only root's certificate.
@@ -32,10 +32,13 @@ pytestmark = pytest.mark.asyncio_timeout(20)
 
 PUT = {"request_put": {"key": b"k"}}
 LEADER = {"name": b"k", "key": b"k/7", "rev": 1, "lease": 7}
-WRITES: list[tuple[Method, dict[str, Any]]] = [
+KV_WRITES: list[tuple[Method, dict[str, Any]]] = [
     (methods.KV_PUT, {"key": b"k"}),
     (methods.KV_DELETE_RANGE, {"key": b"k"}),
     (methods.KV_TXN, {"failure": [{"request_txn": {"success": [PUT]}}]}),
+]
+WRITES: list[tuple[Method, dict[str, Any]]] = [
+    *KV_WRITES,
     (methods.LOCK, {"name": b"k", "lease": 7}),
     (methods.UNLOCK, {"key": b"k"}),
     (methods.CAMPAIGN, {"name": b"k", "lease": 7}),
@@ -74,11 +77,9 @@ def start_call(api: MemberApi, method: Method, token: str, **fields: Any) -> Any
 async def test_forbidden_writes_are_refused_first(
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, token: str, text: str
 ) -> None:
-    """Each kind of write is refused before the quota check and the validation of transactions, and adds no
-    log entry.
-    """
+    """Each kind of write is refused before the quota check and the validation of transactions. None reaches the log."""
     await enable_authentication(api)
-    proposed = api.replica.commit
+    commit_before = api.replica.commit
     expensive_check = Mock(return_value=False)
     api.replica.admission.over_quota = expensive_check  # this check raises the alarm
     monkeypatch.setattr("coord.server.api.kv.check_txn", expensive_check)
@@ -93,7 +94,7 @@ async def test_forbidden_writes_are_refused_first(
     with pytest.raises(Refused, match=statuses.KEY_NOT_PROVIDED.text):
         await start_call(api, methods.KV_PUT, token)
 
-    assert api.replica.commit == proposed
+    assert api.replica.commit == commit_before
     expensive_check.assert_not_called()
 
 
@@ -104,8 +105,10 @@ async def test_a_member_that_is_behind_catches_up_before_it_refuses(
     """The put is forbidden as far as this member knows, but the cluster has already allowed it. It must succeed."""
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=b"k")
     grant = pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)
+
     # The change that allows the put. This member has not applied it when the put arrives.
     change: dict[str, Any] = {"role_grant_permission": grant} if token else {"auth_disable": pb.AuthDisableRequest()}
+
     await enable_authentication(api)
     barrier = hold_read_barrier(api, monkeypatch)
 
@@ -113,19 +116,19 @@ async def test_a_member_that_is_behind_catches_up_before_it_refuses(
     await api.replica.propose(user="root", **change)
     barrier.resolve(None)
 
-    assert pb.PutResponse.FromString(await put).header.revision == 2
+    response = pb.PutResponse.FromString(await put)
+    assert response.header.revision == 2, "the put was applied to the empty store"
 
 
 @pytest.mark.parametrize("token", ["ann", "unknown"])
 async def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabled(
     api: MemberApi, monkeypatch: pytest.MonkeyPatch, token: str
 ) -> None:
-    """A put, a deletion, a transaction and a read wait for the member to catch up, from a caller who may do none of
-    them.
+    """A put, a deletion, a transaction and a read wait for the member to catch up. Their caller may do none of them.
 
     Disabling authentication ends the permission checks, so the calls must now be refused by --require-auth.
     """
-    requests = [*WRITES[:3], (methods.KV_RANGE, {"key": b"k"})]
+    requests = [*KV_WRITES, (methods.KV_RANGE, {"key": b"k"})]
     await enable_authentication(api)
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)
     kv = KvApi(api.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)

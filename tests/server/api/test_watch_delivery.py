@@ -42,26 +42,30 @@ async def test_events_are_written_before_the_put_is_acknowledged(api: MemberApi,
 
     # The callback of `map` runs when the put is acknowledged, before any other task.
     written = api.replica.propose(put=pb.PutRequest(key=b"k"))
-    assert await written.map(lambda _: revisions(client, call)) == [2]
+    received_by_then = await written.map(lambda _: revisions(client, call))
+    assert received_by_then == [2]
 
 
 async def test_watchers_of_a_prompt_client_do_not_lag_even_if_they_outnumber_the_queue(
     api: MemberApi, client: GrpcClient
 ) -> None:
-    """One put causes three times as many responses as the queue holds. They are written directly, so no watcher is
-    slow.
+    """One put causes three times as many responses as the queue holds.
+
+    They are written directly, so no watcher is slow.
     """
     call = client.start_stream(*[CREATE] * 3 * QUEUE_RESPONSES)
     await client.run_loop(20)
 
     # The callback of `map` runs when the put is acknowledged, before any other task.
     written = api.replica.propose(put=pb.PutRequest(key=b"k"))
-    assert await written.map(lambda _: api.state.watch_hub.statistics()["slow_watchers"]) == 0
+    slow_watchers = await written.map(lambda _: api.state.watch_hub.statistics()["slow_watchers"])
+    assert slow_watchers == 0
     assert revisions(client, call) == [2] * 3 * QUEUE_RESPONSES
 
 
 async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: MemberApi, client: GrpcClient) -> None:
     def set_window(size: int) -> None:
+        """Set how many bytes the server may send before the client has to acknowledge them."""
         client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
         client.exchange()
 
@@ -73,10 +77,10 @@ async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: 
     set_window(100)
     for _ in range(2 * QUEUE_RESPONSES):
         await api.put(b"k")
-    hub = api.state.watch_hub
 
-    assert hub.statistics()["pending_responses"] == QUEUE_RESPONSES
-    assert hub.statistics()["slow_watchers"] == 1
+    statistics = api.state.watch_hub.statistics()
+    assert statistics["pending_responses"] == QUEUE_RESPONSES
+    assert statistics["slow_watchers"] == 1
 
     # The client reads again, while more writes arrive.
     set_window(60_000)
@@ -86,8 +90,9 @@ async def test_a_client_that_stops_reading_gets_every_event_in_order_later(api: 
 
 
 async def test_the_requests_of_a_connection_are_spread_over_loop_iterations(api: MemberApi, client: GrpcClient) -> None:
-    """Ten streams of one connection ask for 100 watchers each. No single iteration of the loop may create more than
-    200.
+    """Ten streams of one connection ask for 100 watchers each.
+
+    No single iteration of the loop may create more than 200.
     """
     for _ in range(10):
         client.start_stream(*[CREATE] * 100)
