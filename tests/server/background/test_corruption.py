@@ -19,6 +19,9 @@ from coord.server.background.corruption import CorruptionCheck
 from coord.server.state.hash_comparison import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
 
 UNREACHABLE = Status(UNAVAILABLE, "nobody listens there")
+HASH_A = 7
+HASH_B = 8
+HASH_C = 9
 
 
 def hash_response(member: int, content: int, compacted: int = 3, revision: int = 10) -> HashKVResponse:
@@ -36,30 +39,34 @@ def corrupt_members(
 
 
 def test_equal_hashes() -> None:
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 7), hash_response(3, 7)) == []
+    assert corrupt_members(hash_response(1, HASH_A), hash_response(2, HASH_A), hash_response(3, HASH_A)) == []
 
 
 def test_the_minority_is_corrupt_even_if_it_contains_the_leader() -> None:
     """Earlier versions of etcd blamed the members that differ from the leader (#14849)."""
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 8), hash_response(3, 7)) == [2]
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 8), hash_response(3, 8)) == [1]
-    assert corrupt_members(
-        hash_response(1, 7), hash_response(2, 7), hash_response(3, 8), hash_response(4, 9), hash_response(5, 7)
-    ) == [3, 4]
+    assert corrupt_members(hash_response(1, HASH_A), hash_response(2, HASH_B), hash_response(3, HASH_A)) == [2]
+    assert corrupt_members(hash_response(1, HASH_A), hash_response(2, HASH_B), hash_response(3, HASH_B)) == [1]
+
+    hashes = {1: HASH_A, 2: HASH_A, 3: HASH_B, 4: HASH_C, 5: HASH_A}
+    five_members = [hash_response(member, content) for member, content in hashes.items()]
+    assert corrupt_members(*five_members) == [3, 4]
 
 
 def test_without_a_majority_the_corrupt_member_is_unknown() -> None:
     """The hashes differ, but none is shared by more than half of all members."""
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 8)) == [UNKNOWN_MEMBER]
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 8), hash_response(3, 9)) == [UNKNOWN_MEMBER]
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 8), UNREACHABLE) == [UNKNOWN_MEMBER], (
+    assert corrupt_members(hash_response(1, HASH_A), hash_response(2, HASH_B)) == [UNKNOWN_MEMBER]
+
+    all_different = [hash_response(1, HASH_A), hash_response(2, HASH_B), hash_response(3, HASH_C)]
+    assert corrupt_members(*all_different) == [UNKNOWN_MEMBER]
+
+    assert corrupt_members(hash_response(1, HASH_A), hash_response(2, HASH_B), UNREACHABLE) == [UNKNOWN_MEMBER], (
         "half of the responding members are not a majority"
     )
 
 
 def test_members_that_do_not_respond_are_ignored() -> None:
-    assert corrupt_members(hash_response(1, 7), UNREACHABLE, UNREACHABLE) == []
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 7), UNREACHABLE) == []
+    assert corrupt_members(hash_response(1, HASH_A), UNREACHABLE, UNREACHABLE) == []
+    assert corrupt_members(hash_response(1, HASH_A), hash_response(2, HASH_A), UNREACHABLE) == []
 
 
 def test_a_member_that_lacks_the_revision_has_another_history() -> None:
@@ -68,25 +75,25 @@ def test_a_member_that_lacks_the_revision_has_another_history() -> None:
     If two of three say so, the leader is the odd one. In etcd's #13766, revisions diverged and the members were merely
     considered slow.
     """
-    assert corrupt_members(hash_response(1, 7), FUTURE_REVISION, hash_response(3, 7)) == [2]
-    assert corrupt_members(hash_response(1, 7), FUTURE_REVISION, FUTURE_REVISION) == [1]
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 7, compacted=2), hash_response(3, 7)) == [2], (
-        "member 2 has missed a compaction"
-    )
+    assert corrupt_members(hash_response(1, HASH_A), FUTURE_REVISION, hash_response(3, HASH_A)) == [2]
+    assert corrupt_members(hash_response(1, HASH_A), FUTURE_REVISION, FUTURE_REVISION) == [1]
+
+    missed_a_compaction = hash_response(2, HASH_A, compacted=2)
+    assert corrupt_members(hash_response(1, HASH_A), missed_a_compaction, hash_response(3, HASH_A)) == [2]
 
 
 def test_a_member_ahead_of_the_committed_revision_has_another_history() -> None:
-    """The leader is at revision 12 and has compacted at 3. A member that is past either has diverged, whatever its
-    hash.
+    """The leader is at revision 12 and has compacted at 3.
+
+    A member that is past either has diverged, whatever its hash.
     """
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 7, revision=13), hash_response(3, 7), revision=12) == [
-        2
-    ]
-    assert (
-        corrupt_members(hash_response(1, 7), hash_response(2, 7, revision=12), hash_response(3, 7), revision=12) == []
-    )
-    assert corrupt_members(hash_response(1, 7), hash_response(2, 7, compacted=4), hash_response(3, 7)) == [2]
-    assert corrupt_members(hash_response(1, 7), COMPACTED, hash_response(3, 7)) == [2]
+    leader = hash_response(1, HASH_A)
+    third = hash_response(3, HASH_A)
+
+    assert corrupt_members(leader, hash_response(2, HASH_A, revision=13), third, revision=12) == [2]
+    assert corrupt_members(leader, hash_response(2, HASH_A, revision=12), third, revision=12) == []
+    assert corrupt_members(leader, hash_response(2, HASH_A, compacted=4), third, compacted=3) == [2]
+    assert corrupt_members(leader, COMPACTED, third, compacted=3) == [2]
 
 
 def test_hashes_after_another_compaction_are_not_compared() -> None:
@@ -94,16 +101,18 @@ def test_hashes_after_another_compaction_are_not_compared() -> None:
 
     Its hash then covers other records, or revision 10 is gone. Neither is a sign of corruption.
     """
-    assert (
-        corrupt_members(hash_response(1, 7), hash_response(2, 8, compacted=5), hash_response(3, 7), compacted=5) == []
-    )
-    assert corrupt_members(hash_response(1, 7), COMPACTED, hash_response(3, 7), compacted=11) == []
+    leader = hash_response(1, HASH_A)
+    third = hash_response(3, HASH_A)
+
+    assert corrupt_members(leader, hash_response(2, HASH_B, compacted=5), third, compacted=5) == []
+    assert corrupt_members(leader, COMPACTED, third, compacted=11) == []
 
 
 @pytest.mark.parametrize(("code", "fatal"), [(errno.EMFILE, False), (errno.EIO, True)])
 async def test_a_failed_hash_stops_the_member_unless_it_only_lacked_a_descriptor(code: int, fatal: bool) -> None:
-    """EIO means that the store cannot be read, which is fatal. EMFILE, too many open files, is left to the
-    next check.
+    """EIO means that the store cannot be read, which is fatal.
+
+    EMFILE, too many open files, is left to the next check.
     """
     replica = Mock()
     replica.state.members.list.return_value = [Mock()] * 3

@@ -17,13 +17,15 @@ from coord.server.runtime.steps import finish
 from coord.server.state.lessor import CheckpointSchedule, Lease, Lessor
 from coord.server.storage.memory_backend import MemoryBackend
 
-INTERVAL = 300.0
-EXTEND = 1.0
+CHECKPOINT_SECONDS = 300.0
+ELECTION_SECONDS = 1.0
 SEEDS = 150
+LONG_TTL = 6000
+
+# The IDs of the three leases.
 RENEWED = 1
 NOT_RENEWED = 2
-SHORT = 3
-LONG = 6000
+SHORT_LIVED = 3
 
 
 class WrongExpiry(AssertionError):
@@ -51,7 +53,7 @@ class Member:
     def __init__(self, backend: MemoryBackend, applied: int) -> None:
         self.backend = backend
         self.applied = applied
-        self.lessor = Lessor(backend, checkpoint_interval=INTERVAL)
+        self.lessor = Lessor(backend, checkpoint_interval=CHECKPOINT_SECONDS)
         finish(self.lessor.load({}))
 
 
@@ -68,7 +70,7 @@ class Group:
         self.elections = 0
         self.members = [Member(MemoryBackend(), 0) for _ in range(3)]
         self.leader = self.members[0]
-        self.leader.lessor.promote(0.0, EXTEND)
+        self.leader.lessor.promote(now=0.0, extend=ELECTION_SECONDS)
 
     def grant(self, lease: int, ttl: int) -> None:
         for member in self.members:
@@ -76,7 +78,7 @@ class Group:
         self.kept_until[lease] = self.now + ttl
 
     def propose(self, lease: int, remaining: int | None, reported: Callable[[], None] | None = None) -> None:
-        self.proposed.append(Entry(lease, remaining, self.term, self.term, reported))
+        self.proposed.append(Entry(lease, remaining, term=self.term, only_in_term=self.term, reported=reported))
 
     def renew(self, lease: int) -> None:
         """Renew a lease as `coord.server.replica.renewals` does."""
@@ -101,7 +103,7 @@ class Group:
     def scan(self) -> None:
         """Propose checkpoints and revocations. The leader does this twice a second."""
         lessor = self.leader.lessor
-        for lease, left in lessor.checkpoints(self.now, 500):
+        for lease, left in lessor.checkpoints(self.now, limit=500):
             self.propose(lease, left)
         for lease in lessor.due(self.now):
             if self.now < self.kept_until[lease]:
@@ -137,17 +139,17 @@ class Group:
         self.leader = self.random.choice([member for member in self.members if member is not self.leader])
         self.term += 1
         self.apply(self.leader)
-        self.leader.lessor.promote(self.now, EXTEND)
+        self.leader.lessor.promote(now=self.now, extend=ELECTION_SECONDS)
 
         for lease in self.leader.lessor.ids():
             if self.now + self.leader.lessor.remaining(lease, self.now) < self.kept_until[lease]:
                 raise WrongExpiry(f"the next leader lets lease {lease} end before {self.kept_until[lease]}")
         if self.random.random() < 0.5:
             # The old leader is partitioned and is unaware of its successor. Its proposals arrive later.
-            self.now += self.random.uniform(0.0, INTERVAL)
+            self.now += self.random.uniform(0.0, CHECKPOINT_SECONDS)
             self.renew(RENEWED)
-            reported = old.lessor.checkpoints(self.now, 500)
-            self.log += [Entry(lease, left, self.term, self.term - 1) for lease, left in reported]
+            late = old.lessor.checkpoints(self.now, limit=500)
+            self.log += [Entry(lease, left, term=self.term, only_in_term=self.term - 1) for lease, left in late]
 
         self.apply(old)
         old.lessor.demote()
@@ -175,9 +177,9 @@ def simulate(seed: int) -> None:
         WrongExpiry: If a lease expires early or never expires.
     """
     group = Group(seed)
-    group.grant(RENEWED, 2 * LONG)
-    group.grant(NOT_RENEWED, LONG)
-    group.grant(SHORT, 200)
+    group.grant(RENEWED, ttl=2 * LONG_TTL)
+    group.grant(NOT_RENEWED, ttl=LONG_TTL)
+    group.grant(SHORT_LIVED, ttl=200)
 
     next_election = 0.0
     while NOT_RENEWED in group.leader.lessor:
@@ -188,20 +190,18 @@ def simulate(seed: int) -> None:
         if group.random.random() < 0.03:
             group.renew(RENEWED)
         if group.random.random() < 0.3:
-            group.renew(SHORT)
+            group.renew(SHORT_LIVED)
         if group.now > next_election:
             group.elect()
-            next_election = group.now + group.random.uniform(0.2, 4.0) * INTERVAL
+            next_election = group.now + group.random.uniform(0.2, 4.0) * CHECKPOINT_SECONDS
 
-        if group.now > LONG + group.elections * 1.2 * INTERVAL:
-            raise WrongExpiry(f"a lease of {LONG} s lives after {group.now} s and {group.elections} elections")
+        if group.now > LONG_TTL + group.elections * 1.2 * CHECKPOINT_SECONDS:
+            raise WrongExpiry(f"a lease of {LONG_TTL} s lives after {group.now} s and {group.elections} elections")
         group.check_members_agree()
 
 
 def test_leases_end_on_time() -> None:
-    """Run the simulation with many seeds. It raises if a lease ends early or far too late, or if the
-    members disagree.
-    """
+    """The simulation raises if a lease ends early or far too late, or if the members disagree."""
     for seed in range(SEEDS):
         simulate(seed)
 
@@ -268,7 +268,10 @@ def scheduled_only_once(patch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_known_defects_are_found(defect: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each defect patches a known bug in. The simulation must then fail, which shows that it can detect such bugs."""
+    """Each defect patches a known bug into the lessor, or into the simulation's model of the log.
+
+    The simulation must then fail, which shows that it can detect such bugs.
+    """
     defect(monkeypatch)
     with pytest.raises(AssertionError):
         test_leases_end_on_time()
