@@ -52,7 +52,8 @@ def test_booleans_have_no_value_or_one_after_an_equals_sign(argv: list[str], val
 
 def test_a_boolean_does_not_consume_the_next_argument() -> None:
     """As in Go, "false" is not the flag's value here. It remains as an ordinary argument."""
-    assert flags.split(["--unsafe-no-fsync", "false"])[1] == ["false"]
+    _, rest = flags.split(["--unsafe-no-fsync", "false"])
+    assert rest == ["false"]
 
 
 @pytest.mark.parametrize(
@@ -127,6 +128,7 @@ def test_feature_gates_set_the_same_fields_as_flags() -> None:
     assert config.lease_checkpoint_persist is False
     assert not config_of("--feature-gates=LeaseCheckpoint=false").lease_checkpoint
 
+    # Older releases have experimental flags instead.
     older = config_of("--experimental-enable-lease-checkpoint", "--experimental-corrupt-check-time=10m")
     assert older.lease_checkpoint is True
     assert older.corrupt_check_s == 600
@@ -213,29 +215,31 @@ def test_an_unknown_token_type_has_etcds_text() -> None:
 
 
 def test_every_flag_may_be_given_with_its_default() -> None:
-    """No flag, not even one of an unsupported feature, raises an error when it is given its default value."""
+    """All flags that have a default are given it at once. None is refused, not even one of an unsupported feature."""
     config_of(*(f"--{flag.name}={flag.default}" for flag in FLAGS.values() if flag.default))
 
 
 def test_every_flag_that_sets_a_field_has_the_fields_default() -> None:
-    """The defaults are written down twice, as text in the table of flags and as values in `ServerConfig`. They must
-    agree.
-    """
+    """The defaults are written down twice: as text in the table of flags, and as values in `ServerConfig`."""
     plain = ServerConfig()
     for flag in FLAGS.values():
         if flag.support is Support.SET:
             # --enable-v2 has no fixed default. `scale` converts a duration from seconds to the unit of its field.
             value = None if flag.name == "enable-v2" else flags.read_value(flag, flag.default)
-            shown = value * flag.scale if isinstance(value, float) else value
-            assert shown == attrgetter(flag.field)(plain), flag.name
+            in_field_unit = value * flag.scale if isinstance(value, float) else value
+            assert in_field_unit == attrgetter(flag.field)(plain), flag.name
 
 
 def test_arguments_after_the_flags_are_returned() -> None:
-    assert flags.split(["--name=x", "extra"])[1] == ["extra"]
-    assert flags.split(["--", "--name=x"])[1] == ["--name=x"]
+    _, rest = flags.split(["--name=x", "extra"])
+    assert rest == ["extra"]
+
+    _, rest = flags.split(["--", "--name=x"])
+    assert rest == ["--name=x"]
 
 
 def test_the_help_names_every_flag_once() -> None:
+    """This covers the flags that set a field, not those that have no effect or are refused."""
     text = flags.usage()
     for flag in FLAGS.values():
         if flag.support is Support.SET:
@@ -247,7 +251,8 @@ def test_the_help_names_every_flag_once() -> None:
 
 def test_environment_variables_may_have_the_experimental_prefix() -> None:
     name = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL"
-    assert from_environment({}, {name: "1s"})[0] == {"watch-progress-notify-interval": "1s"}
+    found, _ = from_environment({}, {name: "1s"})
+    assert found == {"watch-progress-notify-interval": "1s"}
 
 
 def test_an_unknown_variable_is_a_warning() -> None:
@@ -340,13 +345,16 @@ def test_a_bad_value_in_a_file_is_a_start_failure(tmp_path: Path) -> None:
 
 
 def test_unknown_keys_in_a_file_are_warnings(tmp_path: Path) -> None:
-    """A misspelled key, a section that is not a map, and an unknown key in a section are named. An empty
-    value is fine.
+    """A misspelled key, a section that is not a map, and an unknown key in a section are named.
+
+    An empty value is fine.
     """
     path = tmp_path / "server.yaml"
     path.write_text("nmae: a\nwal-dir:\nsocket-options: 1\npeer-transport-security: {name: a, auto-tls: false}\n")
 
     warnings = configure([f"--config-file={path}"], {}).warnings
+
+    # Each of these warnings has the key in double quotes.
     named = [warning.split('"')[1] for warning in warnings if "unrecognized" in warning]
     assert named == ["nmae", "socket-options", "peer-transport-security.name"]
 
