@@ -38,6 +38,7 @@ A = "http://a:1"
 B = "http://b:1"
 C = "http://c:1"
 LAST_ID = (1 << 64) - 1
+MEMBER_AT_C = Introduction(member=3, version=3, urls=(C,))
 
 
 @contextmanager
@@ -65,7 +66,7 @@ async def assert_waits(start: FirstStart, reason: str) -> None:
 
 
 async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path) -> None:
-    """ "a" writes the record. It becomes a member only when both "b" and "c" report the same one."""
+    """Server "a" writes the record. It becomes a member only when both "b" and "c" report the same one."""
     founders = f"a={A},b={B},c={C}"
     b = MembersResponse(newcomer=founder("b", LAST_ID - 1, initial_cluster=founders))
     c = MembersResponse(newcomer=founder("c", LAST_ID, initial_cluster=founders))
@@ -78,7 +79,8 @@ async def test_no_founder_votes_until_all_have_synced_the_record(tmp_path: Path)
 
     # After a crash, it continues with the same record.
     with first_start(tmp_path, {B: b, C: c}, founders) as start:
-        assert (await start._attempt()).founding == b.newcomer.founding
+        membership = await start._attempt()
+        assert membership.founding == b.newcomer.founding
 
 
 @pytest.mark.parametrize("evidence", ["connected", "published", "removed"])
@@ -99,37 +101,39 @@ async def test_a_founder_without_a_log_never_takes_an_id_that_is_known_to_be_use
 
     # It may use its ID again, until a member shows that the ID has been in use.
     with first_start(tmp_path, responses) as start:
-        old = start.own.member.ID
-        assert (await start._attempt()).identity.member_id == old
+        old_id = start.own.member.ID
+        membership = await start._attempt()
+        assert membership.identity.member_id == old_id
 
         responses[C] = witness = copy.deepcopy(responses[B])
+        listed_a, _listed_b = witness.members
         if evidence == "connected":
-            witness.seen.append(old)
+            witness.seen.append(old_id)
         elif evidence == "published":
-            witness.members[0].clientURLs.append("http://a:2")
+            listed_a.clientURLs.append("http://a:2")
         else:
-            del witness.members[0]
+            witness.members.remove(listed_a)
 
-        start.called_by(Introduction(3, 3, (C,)))
+        start.called_by(MEMBER_AT_C)
         await assert_waits(start, "has not admitted")
-        assert old != start.own.member.ID
+        assert old_id != start.own.member.ID
 
         del responses[C]
 
-    # The old ID is not used after another restart either.
+    # The old ID is not used after another restart either, although the member at `C` no longer responds.
     with first_start(tmp_path, responses) as start:
         await assert_waits(start, "has not admitted")
 
 
 async def test_a_server_that_a_member_has_contacted_founds_no_cluster(tmp_path: Path) -> None:
-    """ "a" and "b" are both empty and could found a cluster. But a call from `C` shows that one exists already.
+    """Servers "a" and "b" are both empty and could found a cluster. But a call from `C` shows that one exists.
 
     "a" waits, both while `C` does not respond and while that cluster has no leader, and writes no founding record.
     """
     responses = {B: MembersResponse(newcomer=founder("b", 2))}
 
     with first_start(tmp_path, responses) as start:
-        start.called_by(Introduction(3, 3, (C,)))
+        start.called_by(MEMBER_AT_C)
         await assert_waits(start, "has called from http://c:1")
 
         responses[C] = MembersResponse(cluster_id=9)
@@ -143,7 +147,7 @@ async def test_a_server_does_not_choose_between_two_clusters(tmp_path: Path) -> 
     responses = {B: MembersResponse(cluster_id=8, members=added), C: MembersResponse(cluster_id=9, members=added)}
 
     with first_start(tmp_path, responses) as start:
-        start.called_by(Introduction(3, 3, (C,)))
+        start.called_by(MEMBER_AT_C)
         await assert_waits(start, "different clusters")
 
 
@@ -159,9 +163,10 @@ async def test_an_added_member_is_taken_over_only_if_it_has_never_started(
     responses = {B: MembersResponse(**added)}
 
     with first_start(tmp_path, responses) as start:
-        assert (await start._attempt()).identity.member_id == 5
+        membership = await start._attempt()
+        assert membership.identity.member_id == 5
 
         # Another member knows that member 5 has run before.
-        start.called_by(Introduction(3, 3, (C,)))
+        start.called_by(MEMBER_AT_C)
         responses[C] = MembersResponse(**(added | evidence))
         await assert_waits(start, "has not admitted")

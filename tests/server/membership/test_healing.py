@@ -2,7 +2,7 @@
 
 `Leader(voters, connected)` leads the voters m1, m2 and so on, with the IDs 1, 2 and so on. `leader.connected` has those
 that it can reach. `admit` asks it to add an empty server as the learner `NEW`, either as an additional member (`join`)
-or in place of one that has `lost` its disk. `promotes` returns whether it then makes that learner a voter.
+or in place of one that has `lost` its disk. `try_promotion` returns whether it makes that learner a voter.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Leader:
         member = Member(ID=NEW, name=name, peerURLs=[f"http://{name}:1"])
         await self._healing.admit(Newcomer(member=member, **request))
 
-    async def promotes(self) -> bool:
+    async def try_promotion(self) -> bool:
         """Connect the new learner, and return whether the leader promotes it."""
         self.connected.add(NEW)
         await self._healing._promote(NEW)
@@ -54,10 +54,11 @@ class Leader:
 
 @pytest.mark.parametrize(("voters", "needed"), [(2, 2), (3, 3), (4, 3), (5, 4)])
 async def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, needed: int) -> None:
-    """Another voter can raise the quorum. `needed` is the majority of `voters + 1`, which must be connected
-    without it.
+    """Another voter can raise the quorum.
+
+    `needed` is the majority of `voters + 1`. That many voters must be connected, not counting the new one.
     """
-    leader = Leader(voters, connected=needed - 1)
+    leader = Leader(voters=voters, connected=needed - 1)
 
     with pytest.raises(Refused, match=f"unreachable: m{needed}.*coord member remove {needed}"):
         await leader.admit("new", join=True)
@@ -67,30 +68,35 @@ async def test_a_join_and_its_promotion_wait_for_the_larger_quorum(voters: int, 
 
     # The promotion needs the same quorum.
     leader.connected.remove(needed)
-    assert not await leader.promotes()
+    promoted = await leader.try_promotion()
+    assert not promoted
 
     leader.connected.add(needed)
-    assert await leader.promotes()
+    promoted = await leader.try_promotion()
+    assert promoted
 
 
 async def test_a_promotion_counts_the_voters_that_an_earlier_leader_added() -> None:
-    """With a third voter, the promotion would make four, whose quorum is three. Only two of the voters are
-    connected.
+    """With a third voter, the promotion would make four, whose quorum is three.
+
+    Only two of the voters are connected.
     """
-    leader = Leader(2, connected=2)
+    leader = Leader(voters=2, connected=2)
     await leader.admit("new", join=True)
 
     # A third voter, which is unreachable, appears only when the leader catches up with its log.
     leader.replica.wait_linearizable.side_effect = lambda: leader.members.put(Member(ID=3))
-    assert not await leader.promotes()
+    promoted = await leader.try_promotion()
+    assert not promoted
 
 
 @pytest.mark.parametrize(("kind", "ready"), [(MembershipChange.PROMOTE, True), (MembershipChange.REMOVE, False)])
 async def test_a_learner_is_ready_when_it_is_promoted_but_not_when_it_is_removed(kind: Any, ready: bool) -> None:
-    """The learner waits in `wait_for_promotion` before it reports ready. A removal also ends its time as a learner, but
-    must not end that wait.
+    """The learner waits in `wait_for_promotion` before it reports ready.
+
+    A removal also ends its time as a learner, but must not end that wait.
     """
-    leader = Leader(3, connected=3)
+    leader = Leader(voters=3, connected=3)
     await leader.admit("new", join=True)
 
     # From here on, the fake replica plays the learner.
@@ -110,23 +116,25 @@ async def test_a_learner_is_ready_when_it_is_promoted_but_not_when_it_is_removed
 
 async def test_a_sole_voter_can_grow() -> None:
     """One voter can never meet the quorum of two that a join requires, so it is exempt."""
-    leader = Leader(1, connected=1)
+    leader = Leader(voters=1, connected=1)
     await leader.admit("new", join=True)
-    assert await leader.promotes()
+    promoted = await leader.try_promotion()
+    assert promoted
 
 
 @pytest.mark.parametrize(("voters", "connected"), [(3, 2), (5, 3)])
 async def test_a_replacement_needs_only_the_present_quorum(voters: int, connected: int) -> None:
     """The last voter is down and is replaced. The number of voters does not grow, so a bare majority is enough."""
-    leader = Leader(voters, connected)
+    leader = Leader(voters=voters, connected=connected)
     await leader.admit(f"m{voters}", lost=[voters])
     assert leader.members.is_removed(voters)
-    assert await leader.promotes()
+    promoted = await leader.try_promotion()
+    assert promoted
 
 
 async def test_a_member_that_is_still_connected_is_not_replaced() -> None:
     """An empty server claims that member 3 has lost its disk, while the leader is still connected to member 3."""
-    leader = Leader(3, connected=3)
+    leader = Leader(voters=3, connected=3)
     with pytest.raises(Refused, match="member 3 is still running"):
         await leader.admit("m3", lost=[3])
     assert not leader.members.is_removed(3)

@@ -27,9 +27,7 @@ NEW_LEARNER = Member(ID=9, peerURLs=["http://127.0.0.1:9"], isLearner=True)
 
 
 def reconfiguration(members: str, *, strict: bool = True) -> Reconfiguration:
-    """Members 1, 2, …: v is a voter, r a voter that has just restarted, d a dead one, n one that never started, l a
-    learner, and b a lagging learner.
-    """
+    """Return the checks of a cluster, which is written as the module's docstring describes."""
     state = Machine().sm
     for number, kind in enumerate(members, 1):
         state.members.put(Member(ID=number, name="" if kind == "n" else kind, isLearner=kind in "lb"))
@@ -84,8 +82,9 @@ LEARN = add(NEW_LEARNER)
     ],
 )
 def test_strict(members: str, change: Change, status: Status | None) -> None:
-    """By default, a change needs enough started and healthy voters for the quorum after it. `status` is None if it is
-    allowed.
+    """`status` is the refusal of the change, or None if it is allowed.
+
+    Most refusals protect the quorum after the change, for which too few voters have started or are healthy.
     """
     if status is None:
         change(reconfiguration(members))
@@ -102,19 +101,17 @@ def test_without_strict_all_changes_are_allowed(members: str, change: Change) ->
 
 
 def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
-    """Members 1 and 2 are the voters. Each removal was valid when it was proposed, so the second is refused when
-    applied.
+    """Members 1 and 2 are the voters. Each removal was valid when proposed, but the second is refused when applied.
 
     Raft would refuse to apply it, crashing the server immediately and on every restart with the same log.
     """
     members = Machine().sm.members
     for number in (1, 2, 3):
         members.put(Member(ID=number, isLearner=number == 3))
-    removal = [MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=number)) for number in (1, 2)]
 
-    members.change(removal[0])
+    members.change(MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=1)))
     with pytest.raises(Refused) as caught:
-        members.change(removal[1])
+        members.change(MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=2)))
     assert caught.value.status == NOT_ENOUGH_STARTED
     assert [member.ID for member in members.list()] == [2, 3]
 
@@ -136,7 +133,8 @@ def test_a_replacement_inherits_the_role_and_the_urls(role: str, promoted: bool)
     # Read the members back from the backend, as after a restart.
     members.load()
 
-    assert members.list()[1:] == [Member(ID=3, peerURLs=["b"], isLearner=True)]
+    _member_1, *others = members.list()
+    assert others == [Member(ID=3, peerURLs=["b"], isLearner=True)]
     assert members.is_removed(2) is True
     assert members.is_removed_url("b") is False
     assert members.is_catching_up(3) == promoted
