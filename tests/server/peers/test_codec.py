@@ -10,24 +10,24 @@ from coord.server.raft.consensus import ConfState, Entry, SnapshotMetadata
 from coord.server.raft.messages import Kind, Message
 
 numbers = st.integers(0, 2**64 - 1)
-entries = st.builds(Entry, numbers, numbers, st.integers(0, 1), st.binary(max_size=20))
+entries = st.builds(Entry, term=numbers, index=numbers, kind=st.integers(0, 1), data=st.binary(max_size=20))
 ids = st.lists(numbers, max_size=3).map(tuple)
-confs = st.builds(ConfState, ids, ids)
-marks = st.none() | st.builds(SnapshotMetadata, numbers, numbers, confs)
+confs = st.builds(ConfState, voters=ids, learners=ids)
+snapshots = st.none() | st.builds(SnapshotMetadata, index=numbers, term=numbers, conf=confs)
 messages = st.builds(
     Message,
-    st.sampled_from(Kind),
-    numbers,
-    numbers,
-    numbers,
-    numbers,
-    numbers,
-    numbers,
-    st.booleans(),
-    numbers,
-    st.lists(entries, max_size=3),
-    marks,
-    st.binary(max_size=9),
+    kind=st.sampled_from(Kind),
+    to=numbers,
+    sender=numbers,
+    term=numbers,
+    log_term=numbers,
+    index=numbers,
+    commit=numbers,
+    reject=st.booleans(),
+    hint=numbers,
+    entries=st.lists(entries, max_size=3),
+    snapshot=snapshots,
+    context=st.binary(max_size=9),
 )
 
 

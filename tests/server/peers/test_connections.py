@@ -14,8 +14,9 @@ from coord.server.transport.certificates import Certificates
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 async def test_a_certificate_is_suspected_only_with_tls(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The peer closes the connection without a byte. With TLS it may have rejected our certificate, and the error says
-    so.
+    """The peer closes the connection without a byte.
+
+    With TLS it may have rejected our certificate, and the error says so.
     """
     reader = asyncio.StreamReader()
     reader.feed_eof()
@@ -23,7 +24,12 @@ async def test_a_certificate_is_suspected_only_with_tls(scheme: str, monkeypatch
     errors: asyncio.Queue[object] = asyncio.Queue()
 
     connection = OutgoingConnection(
-        [f"{scheme}://127.0.0.1:1"], "/", Certificates(Security()), tuple, Mock(), errors.put_nowait
+        urls=[f"{scheme}://127.0.0.1:1"],
+        path="/",
+        certificates=Certificates(Security()),
+        headers=tuple,
+        opened=Mock(),
+        broken=errors.put_nowait,
     )
     text = str(await errors.get())
     await connection.stop()

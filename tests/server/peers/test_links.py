@@ -38,37 +38,39 @@ def _ignore(*_: Any) -> None:
 
 async def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
     """grpcio cancels the calls of a closed channel, which must not cancel their callers."""
-
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
+        peers = Peers(MemberIdentity(cluster_id=1, member_id=2), Dialer(Certificates(Security())), IGNORED_EVENTS)
         peers.set_members({3: [f"http://127.0.0.1:{silent.getsockname()[1]}"]})
 
         # The member accepts the connection but never responds. It is removed during the call.
-        question = asyncio.ensure_future(peers.call(3, HASH, HashRequest(), 60))
+        call = asyncio.ensure_future(peers.call(3, HASH, HashRequest(), timeout=60))
         await asyncio.sleep(0)
         peers.set_members({})
         with pytest.raises(Refused) as refused:
-            await question
+            await call
         assert refused.value.status == statuses.NO_LEADER
 
         await peers.stop()
 
 
 async def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Entries of 30 MiB are sent into a buffer of 1 MiB. Heartbeats have a connection of their own, so one still
-    arrives.
+    """Entries of 30 MiB are sent into a buffer of 1 MiB.
+
+    Heartbeats have a connection of their own, so one still arrives.
     """
     monkeypatch.setattr(connections, "BUFFER_BYTES", 1 << 20)
     dropped: list[Message] = []
-    events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
-    peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), events)
+    events = PeerEvents(dropped=dropped.append, disconnected=_ignore, removed=_ignore, refused=_ignore)
+    peers = Peers(MemberIdentity(cluster_id=1, member_id=2), Dialer(Certificates(Security())), events)
     async with listener() as member:
         peers.set_members({3: [member.url]})
         await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
 
         for _ in range(30):  # the member cannot read here, because it runs on this loop
-            peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
-        peers.send([Message(Kind.HEARTBEAT, 3, 2)])
+            peers.send(
+                [Message(Kind.APP, to=3, sender=2, entries=[Entry(term=1, index=1, kind=0, data=bytes(1 << 20))])]
+            )
+        peers.send([Message(Kind.HEARTBEAT, to=3, sender=2)])
         assert {message.kind for message in dropped} == {Kind.APP}
 
         await until(lambda: member.kinds == {Kind.APP, Kind.HEARTBEAT})
@@ -94,11 +96,13 @@ async def test_a_short_outage_is_retried_often_and_a_long_one_rarely(monkeypatch
     certificates = Certificates(Security())
 
     # The connection retries until the fake `sleep` cancels it, after ten simulated seconds.
-    connection = connections.OutgoingConnection(urls, "/", certificates, tuple, _ignore, _ignore)
+    connection = connections.OutgoingConnection(
+        urls, path="/", certificates=certificates, headers=tuple, opened=_ignore, broken=_ignore
+    )
     await asyncio.wait([connection._task])
 
-    retries = zip(delays, accumulate(delays), strict=True)
-    early_delays = [delay for delay, retried_at in retries if retried_at - delay < 0.9]
+    failure_times = accumulate(delays, initial=0.0)
+    early_delays = [delay for delay, failed_at in zip(delays, failure_times, strict=False) if failed_at < 0.9]
     assert all(delay < 0.13 for delay in early_delays)
     assert delays[-1] == 0.5
 
@@ -107,7 +111,7 @@ async def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pyte
     """The first URL accepts the connection but never pings. After a few missed pings, the second URL must be tried."""
     monkeypatch.setattr(connections, "PING_SECONDS", 0.01)
 
-    peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
+    peers = Peers(MemberIdentity(cluster_id=1, member_id=2), Dialer(Certificates(Security())), IGNORED_EVENTS)
     async with listener() as first, listener() as second:
         peers.set_members({3: [first.url, second.url]})
         await until(lambda: first.calls and second.calls)
