@@ -8,8 +8,9 @@ from coord.server.runtime.logs import configure, logger, release
 
 
 def test_programs_that_format_log_lines_get_readable_text(caplog: pytest.LogCaptureFixture) -> None:
-    """An application's own log handler knows nothing of the server's fields, so they and the traceback are in the
-    message.
+    """An application's own log handler knows nothing of the server's fields.
+
+    The message therefore includes them, and the traceback.
     """
     log = logger("coord.server.some")
     log.warning("a member left", member="m1", term=2)

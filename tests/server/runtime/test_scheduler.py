@@ -2,7 +2,7 @@
 
 A job is a generator that yields the cost of each step, or `WAIT`. The scheduler spends a budget of two `STEP`s in each
 iteration of the loop. Jobs in one lane run one after another, and lanes take turns. `start` queues a job; `run` begins
-it immediately if there is budget, and returns the result itself if it finishes.
+it immediately if there is budget, and returns the result itself if one step is enough.
 
 `work(name, taken)` is a job of two steps, unless other costs are given. It adds its name to `taken` at each step, and
 returns the name.
@@ -40,7 +40,7 @@ async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
     No iteration may exceed the budget by more than one step.
     """
     scheduler = Scheduler(asyncio.get_running_loop())
-    results: list[Any] = [scheduler.run(work("read", [], [STEP // 2])) for _ in range(50)]
+    results: list[Any] = [scheduler.run(work("read", [], costs=[STEP // 2])) for _ in range(50)]
     assert results[:4] == ["read"] * 4
 
     # Record the total work after each iteration of the loop.
@@ -49,7 +49,8 @@ async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
         await asyncio.sleep(0)
         spent.append(scheduler.spent)
 
-    assert max(b - a for a, b in pairwise(spent)) <= scheduler.budget + scheduler.largest_step < 3 * STEP
+    largest_iteration = max(later - earlier for earlier, later in pairwise(spent))
+    assert largest_iteration <= scheduler.budget + scheduler.largest_step < 3 * STEP
 
 
 async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
@@ -57,11 +58,12 @@ async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
     taken = list[str]()
 
     # "w" only waits, "a" and "b" share a lane, "c" has its own, and "!" applies entries.
-    scheduler.start(work("w", taken, [WAIT]))
+    scheduler.start(work("w", taken, costs=[WAIT]))
     jobs = [scheduler.start(work(name, taken), lane) for name, lane in (("a", 1), ("b", 1), ("c", 2))]
-    scheduler.start(work("!", taken, [STEP] * 10), APPLY)
+    scheduler.start(work("!", taken, costs=[STEP] * 10), APPLY)
 
-    assert [await job for job in jobs] == ["a", "b", "c"]
+    results = [await job for job in jobs]
+    assert results == ["a", "b", "c"]
 
     # While it has work, "!" takes four steps before each step of another lane. "b" begins only after "a" has ended.
     assert "".join(taken) == "!!!!w!!!!a!!cacbb"
@@ -72,8 +74,9 @@ async def test_lanes_take_turns_and_apply_gets_four_steps_of_five() -> None:
 
 
 async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
-    """One job is cancelled while it is queued, one is queued when the scheduler stops, and one comes later. None may
-    run.
+    """One job is cancelled while it is queued, one is queued when the scheduler stops, and one comes later.
+
+    None may run.
     """
     scheduler = Scheduler(asyncio.get_running_loop())
     taken = list[str]()
@@ -85,6 +88,7 @@ async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
     cancelled.cancel()
     await asyncio.sleep(0)
 
+    # The stop fails a job that is queued, and one that comes later.
     before = scheduler.start(work("before", taken))
     scheduler.stop()
     for job in (before, scheduler.start(work("after", taken))):
