@@ -1,8 +1,9 @@
 """Periodic backups of an in-process server.
 
 `site.server(interval)` is a server that saves a backup every so many seconds and keeps two, always in the same
-directories. `site.files()` lists the backups, which are named `<member>-<cluster>-<time>.db`. `site.save_one()` runs a
-server with an interval of an hour until it has a backup younger than that, and returns the files.
+directories. `site.files()` lists the backup directory, in which a backup is named `<member>-<cluster>-<time>.db`.
+`site.save_one()` runs a server with an interval of an hour until it has a backup younger than that, and returns the
+files.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow  # they start many servers
 
+HOUR = 3600
+
 
 class BackupSetup:
     """The directories and the metrics port of a server."""
@@ -64,8 +67,8 @@ class BackupSetup:
 
     def save_one(self) -> list[Path]:
         """Run a server until it has a recent backup, and return all files."""
-        with self.server(3600):
-            until(lambda: self.metric("age_seconds") < 3600, "a backup")
+        with self.server(interval=HOUR):
+            until(lambda: self.metric("age_seconds") < HOUR, "a backup")
         return self.files()
 
 
@@ -76,22 +79,25 @@ def site(tmp_path: Path) -> Iterator[BackupSetup]:
 
 
 def test_backups_are_rotated_and_can_be_restored(site: BackupSetup, tmp_path: Path) -> None:
-    """A server saves a backup every 20 ms until only those from after a put remain. The newest is private, and has the
-    key.
+    """A server saves a backup every 20 ms until only those from after a put remain.
+
+    The newest is private, and has the key.
     """
     [first] = site.save_one()
 
     # Backups of another member and of another cluster, which the rotation must leave alone.
     member, cluster, _ = first.name.split("-")
-    other_member, other_cluster = (first.with_name(first.name.replace(owner_id, "1")) for owner_id in (member, cluster))
+    other_member = first.with_name(first.name.replace(member, "1"))
+    other_cluster = first.with_name(first.name.replace(cluster, "1"))
     other_member.touch()
     other_cluster.touch()
 
-    with site.server(0.02) as server, coord.connect(server.url) as client:
+    with site.server(interval=0.02) as server, coord.connect(server.url) as client:
         client.put("key", "value")
         before = set(site.files("*.db")) - {other_member, other_cluster}
         until(lambda: not before & set(site.files()), "the backups from before the write are deleted")
 
+    # These raise if the rotation has deleted the files.
     other_member.unlink()
     other_cluster.unlink()
     assert len(site.files()) in (2, 3)  # the server may have stopped before it deleted the oldest
@@ -106,10 +112,13 @@ def test_backups_are_rotated_and_can_be_restored(site: BackupSetup, tmp_path: Pa
 
 
 def test_a_restart_continues_the_schedule(site: BackupSetup) -> None:
-    """The second run finds the first run's backup, and saves none. Otherwise a crash loop would rotate out all good
-    ones.
+    """The second run finds the first run's backup, and saves none.
+
+    Otherwise a crash loop would rotate out all good ones.
     """
-    assert site.save_one() == site.save_one()
+    after_first_run = site.save_one()
+    after_second_run = site.save_one()
+    assert after_second_run == after_first_run
 
 
 def full_disk(state: Any) -> Iterator[bytes]:
@@ -135,7 +144,7 @@ def test_a_failure_leaves_server_and_backups_alone(site: BackupSetup, module: An
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, name, replacement)
-        with site.server(0.02) as server, coord.connect(server.url) as client:
+        with site.server(interval=0.02) as server, coord.connect(server.url) as client:
             until(lambda: site.metric("failures_total") >= 3, "repeated attempts")
             client.put("key", "value")
 
@@ -152,7 +161,7 @@ def test_stopping_abandons_a_backup(site: BackupSetup, monkeypatch: pytest.Monke
             yield b""
 
     monkeypatch.setattr(backups, "tree_parts", endless)
-    with site.server(3600):
+    with site.server(interval=HOUR):
         assert writing.wait(20)
 
         # The age is infinite until a backup has succeeded.
@@ -166,9 +175,7 @@ def revision_of(path: Path) -> int:
 
 
 async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_path: Path) -> None:
-    """A follower that cannot confirm that its data is current saves no scheduled backup, and no snapshot without
-    `stale`.
-    """
+    """A follower that cannot confirm that its data is current saves no scheduled backup, and no ordinary snapshot."""
     file = tmp_path / "saved"
     options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms"]
     async with three_members(tmp_path, options=options) as (leader, follower, _):
@@ -185,6 +192,7 @@ async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_pat
                 with pytest.raises((CallTimeout, Unavailable)):
                     await client.maintenance.snapshot(file, endpoint=follower.urls[0], timeout=0.3)
 
+                # With `stale`, it sends what it has.
                 await client.maintenance.snapshot(file, endpoint=follower.urls[0], stale=True)
                 assert revision_of(file) < 2
 
@@ -194,8 +202,9 @@ async def test_a_member_that_is_cut_off_saves_stale_data_only_on_request(tmp_pat
 
 
 async def test_the_backups_of_a_removed_member_are_rotated_out(tmp_path: Path) -> None:
-    """Three members share a backup directory. The others must delete the files of a removed one, or they would stay
-    forever.
+    """Three members share a backup directory.
+
+    The others must delete the files of a removed one, or they would stay forever.
     """
     options = [f"--backup-dir={tmp_path}/backups", "--backup-interval=100ms", "--backup-keep=2"]
     async with three_members(tmp_path, options=options) as (leader, _, other):

@@ -22,6 +22,8 @@ from coord.server.storage.files import RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.server.storage.memory_backend import MemoryBackend
 
+HASH_BYTES = 32
+
 
 def snapshot_of(backend: MemoryBackend) -> bytes:
     """Return a snapshot file: the database, followed by its SHA-256 of 32 bytes."""
@@ -32,11 +34,11 @@ def snapshot_of(backend: MemoryBackend) -> bytes:
 
 @pytest.fixture
 def backend() -> MemoryBackend:
-    """Keys of all sizes, on several levels of pages."""
+    """Values of many sizes, on several levels of pages."""
     backend = MemoryBackend()
     store = Store(backend)
     for number in range(9000):
-        store.put(b"k%d" % number, b"x" * (number % 120 if number % 1000 else 20 * number), 0)
+        store.put(b"k%d" % number, b"x" * (number % 120 if number % 1000 else 20 * number), lease=0)
         store.commit()
     store.delete([b"k1"])
     store.commit()
@@ -53,7 +55,7 @@ def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -
         status = read_status(database)
     assert status.revision == 9002
     assert status.keys == 8999
-    assert status.size == file.stat().st_size - 32
+    assert status.size == file.stat().st_size - HASH_BYTES
 
     restore(file, ServerConfig(data_dir=str(tmp_path / "data")))
     restored = LmdbBackend.open(RealFiles(), tmp_path / "data" / "member" / "db")
@@ -71,7 +73,7 @@ def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
 
     for data, message in (
         (saved.replace(b"clusterVersion", b"clusterVersiom"), "expected sha256"),
-        (saved[:-32], "snapshot missing hash but --skip-hash-check=false"),
+        (saved[:-HASH_BYTES], "snapshot missing hash but --skip-hash-check=false"),
         (b"", "not an etcd snapshot"),
     ):
         file.write_bytes(data)
@@ -80,7 +82,7 @@ def test_damaged_or_conflicting_files_are_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
     # A file without a hash can be restored on request, but not over existing data.
-    file.write_bytes(saved[:-32])
+    file.write_bytes(saved[:-HASH_BYTES])
     restore(file, config, check_hash=False)
     with pytest.raises(BackupRefused, match="not empty"):
         restore(file, config, check_hash=False)
@@ -94,13 +96,18 @@ def test_a_value_cannot_imitate_a_meta_page(first_page_damaged: bool) -> None:
     for a meta page.
     """
     # A value that consists of valid meta pages, aligned with the pages of the file.
-    fields = bbolt._META_FIELDS.pack(bbolt._MAGIC, 2, bbolt.PAGE, 0, 2, 0, 0, 3, 1 << 60)
+    version = 2
+    root_page = 2
+    page_count = 3
+    transaction_id = 1 << 60
+    fields = bbolt._META_FIELDS.pack(bbolt._MAGIC, version, bbolt.PAGE, 0, root_page, 0, 0, page_count, transaction_id)
     meta = (bytes(16) + fields + bbolt._CHECKSUM.pack(bbolt._fnv64(fields))).ljust(1024, b"\0")
     value = (meta * 300)[33:]  # page header, element and key come first
     tree = b"".join(bbolt.tree_pages([(b"key", [(b"k", value)])]))
     data = bbolt.first_pages(len(tree)) + tree
 
-    assert data[8 * bbolt.PAGE :].startswith(meta)
+    assert data[8 * bbolt.PAGE :].startswith(meta), "the imitation is not aligned, so this test proves nothing"
+
     if first_page_damaged:
         with pytest.raises(bbolt.DamagedFile):
             bbolt.Database(bytes(100) + data[100:])

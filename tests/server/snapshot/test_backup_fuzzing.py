@@ -27,6 +27,7 @@ from coord.server.storage.files import RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
 
 INPUTS = int(os.environ.get("COORD_FUZZ_INPUTS", "300"))
+HASH_BYTES = 32
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def original(tmp_path: Path) -> bytes:
 
 def mutate(original: bytes, random: Random) -> bytes:
     """Return the snapshot without its hash, with a few random defects."""
-    data = bytearray(original[:-32])
+    data = bytearray(original[:-HASH_BYTES])
     pages = range(0, len(data), PAGE)
 
     for _ in range(random.choice((1, 1, 2, 5))):
@@ -89,8 +90,8 @@ def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
     for seed in range(INPUTS):
         data = mutate(original, Random(seed))
         try:
-            if data != original[:-32]:
-                file.write_bytes(data + original[-32:])
+            if data != original[:-HASH_BYTES]:
+                file.write_bytes(data + original[-HASH_BYTES:])
                 with pytest.raises(BackupRefused):
                     restore(file, config)
             file.write_bytes(data + sha256(data).digest())  # an attacker can compute the hash too

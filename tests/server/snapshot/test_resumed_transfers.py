@@ -49,9 +49,9 @@ def sender(tmp_path: Path) -> Iterator[LmdbBackend]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[DataDir]:
-    parts = DataDir(FILES, tmp_path / "receiver")
-    yield parts
-    parts.close()
+    data_dir = DataDir(FILES, tmp_path / "receiver")
+    yield data_dir
+    data_dir.close()
 
 
 def parts_of(sender: LmdbBackend, name: bytes = b"one", after: Position | None = None) -> list[StateResponse]:
@@ -80,8 +80,9 @@ def received_records(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
 
 
 def test_a_transfer_can_continue_after_any_part(sender: LmdbBackend) -> None:
-    """Each part comes with the position at its end. Starting from any of these must yield exactly the
-    remaining parts.
+    """Each part comes with the position at its end.
+
+    Starting from any of these must yield exactly the remaining parts.
     """
     with sender.database_reader() as reader:
         parts = list(state_parts(reader, Position()))
@@ -98,7 +99,8 @@ def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: Lm
     for stop in (2, 5):
         receiver = open_receiver(directory)
         for part in parts[at:stop]:
-            assert not receiver.add(part)
+            is_complete = receiver.add(part)
+            assert not is_complete
         at = receiver.request().parts
         assert at == stop
         receiver.close()
@@ -109,12 +111,15 @@ def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: Lm
 
     for part in parts[5:8]:
         killed.add(part)
-    killed.backend.close()  # chunks that were not flushed are lost
-    last = open_receiver(directory)
-    assert 5 <= last.request().parts < 8
-    assert last.request().checksum == parts[last.request().parts - 1].checksum
+    killed.backend.close()  # parts that were not flushed are lost
 
-    completed = [last.add(part) for part in parts[last.request().parts :]]
+    last = open_receiver(directory)
+    kept = last.request().parts
+    assert 5 <= kept < 8
+    assert last.request().checksum == parts[kept - 1].checksum
+
+    # The remaining parts complete the snapshot.
+    completed = [last.add(part) for part in parts[kept:]]
     assert completed[-1]
     assert last.backend.applied == (9, 2)
 
@@ -124,18 +129,19 @@ def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: Lm
 
 
 def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directory: DataDir) -> None:
-    """Four parts of one snapshot have arrived, including the key "000". The next lacks that key, so it must not
-    survive.
+    """Four parts of one snapshot have arrived, including the key "000".
+
+    The next lacks that key, so it must not survive.
     """
     receiver = open_receiver(directory)
-    for part in parts_of(sender, b"one")[:4]:
+    for part in parts_of(sender, name=b"one")[:4]:
         receiver.add(part)
 
     # The sender's state changes, and it sends another snapshot.
     sender.delete(Bucket.KEY, b"000")
     sender.seal(index=10, term=2)
     sender.flush()
-    for part in parts_of(sender, b"two"):
+    for part in parts_of(sender, name=b"two"):
         receiver.add(part)
     receiver.close()
 
@@ -145,14 +151,12 @@ def test_a_different_snapshot_restarts_the_transfer(sender: LmdbBackend, directo
 
 @pytest.mark.parametrize("defect", ["damaged", "doubled", "left out", "of another state"])
 def test_an_unexpected_part_is_refused(sender: LmdbBackend, directory: DataDir, defect: str) -> None:
-    """After the first part, the receiver gets a second with changed data, the first again, the third, or another
-    snapshot's.
-    """
-    parts = parts_of(sender)
+    """After the first part comes a second with changed data, the first again, the third, or another snapshot's."""
+    first, second, third, *_ = parts_of(sender)
     receiver = open_receiver(directory)
-    receiver.add(parts[0])
+    receiver.add(first)
 
-    bad = {"doubled": parts[0], "left out": parts[2]}.get(defect, parts[1])
+    bad = {"damaged": second, "doubled": first, "left out": third, "of another state": second}[defect]
     if defect == "damaged":
         bad.values[0] = b"wrong"
     if defect == "of another state":
