@@ -73,15 +73,17 @@ def test_a_client_without_the_secret_gets_nothing(listening, sent):
 
 @pytest.mark.parametrize("flavor", ["blocking", "asyncio"])
 def test_a_server_without_the_secret_gets_no_request(listening, path, flavor):
-    """The test accepts the connection itself, as an impostor on that port would. The client must hang up without a
-    request.
+    """The test accepts the connection itself, as an impostor on that port would.
+
+    The client must hang up without a request.
     """
     with ThreadPoolExecutor() as threads:
         connected = threads.submit(connect, path, flavor)
 
         with listening.accept()[0] as impostor:
-            # The impostor can only echo a part of what the client has sent.
-            impostor.sendall(impostor.recv(64)[:32])
+            # The impostor lacks the second secret, and answers with the first.
+            client_secret = impostor.recv(64)[:32]
+            impostor.sendall(client_secret)
             assert impostor.recv(64) == b""
 
         with pytest.raises(ConnectionRefusedError, match="secret"):

@@ -25,11 +25,12 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 def test_a_shutdown_by_another_thread_ends_the_wait_for_a_silent_peer(pair):
     """The peer sends nothing, and a timer thread shuts our own socket down while we wait for data."""
+    ours, _ = pair
     poll = sockets.new_poll()
-    poll.register(pair[0], sockets.READABLE)
+    poll.register(ours, sockets.READABLE)
     assert not poll.poll(1)
 
-    closing = threading.Timer(0.05, pair[0].shutdown, [socket.SHUT_RDWR])
+    closing = threading.Timer(0.05, ours.shutdown, [socket.SHUT_RDWR])
     closing.start()
 
     # Wait for up to 20 seconds, in short polls: on Windows, a shutdown is noticed only when a poll ends.
@@ -38,14 +39,16 @@ def test_a_shutdown_by_another_thread_ends_the_wait_for_a_silent_peer(pair):
 
 
 def test_a_hangup_is_noticed_without_reading(pair):
-    """The peer closes its end. Once the poll reports that, the check must see it, although nothing has
-    called `recv`.
+    """The peer closes its end.
+
+    Once the poll reports that, the check must see it, although nothing has called `recv`.
     """
-    has_hung_up = sockets.hangup_check(pair[0])
+    ours, theirs = pair
+    has_hung_up = sockets.hangup_check(ours)
     poll = sockets.new_poll()
-    poll.register(pair[0], sockets.READABLE)
+    poll.register(ours, sockets.READABLE)
     assert not has_hung_up()
 
-    pair[1].close()
+    theirs.close()
     assert poll.poll(20_000)
     assert has_hung_up()
