@@ -31,7 +31,8 @@ async def three_members(
         for number, url in enumerate(urls):
             own = [f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")]
             arguments = [*shared, *options, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
-            servers.append(Server(flags.build(flags.split(arguments)[0])))
+            given, _ = flags.split(arguments)
+            servers.append(Server(flags.build(given)))
 
         starting = asyncio.gather(*(server.start() for server in servers))
         try:
