@@ -141,7 +141,7 @@ def expected(server_kind: str) -> Callable[[str], Any]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skip tests that would crash a server."""
+    """Deselect tests that would crash a server."""
     kept: list[pytest.Item] = []
     left_out: list[pytest.Item] = []
 

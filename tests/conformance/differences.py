@@ -16,7 +16,7 @@ class Difference(NamedTuple):
     """A case whose result depends on the server.
 
     Attributes:
-        case: Name of the case, used by exactly one test.
+        case: The name by which tests look the case up.
         bundled: The result on the bundled server, and on any server not listed in `others`.
         others: Results that differ, by server type.
         why: The etcd release that changed the behavior, or what differs here.

@@ -19,7 +19,7 @@ from coord._wire.mvcc_pb2 import Event, KeyValue
 from tests.support.servers import ServerProcess
 
 PATIENCE = 10.0
-"""Timeout for all waits in tests, in seconds."""
+"""The default timeout of calls and waits, in seconds."""
 
 _CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),

@@ -54,9 +54,11 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
         with pytest.raises(PermissionDenied):
             client.put("other", "12")
 
+    # The first three words are the table's header.
     assert cli("user", "get", "shop", "--detail").out.split()[3:] == ["shop", "readwrite", "prefix", "shop/"]
     assert json.loads(cli("user", "list", "-w", "json").out) == {"users": ["root", "shop"]}
 
+    # The first command reads "changed", the last line of stdin, so the second finds nothing to read.
     assert cli("user", "passwd", "shop", "--interactive=false").code == 0
     assert cli("user", "passwd", "shop").code == 2, "an empty password is refused"
 
@@ -79,6 +81,7 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
     url = fresh_server("--quota-backend-bytes=4000000").endpoint
     cli = partial(run_cli, capsys, "--endpoints", url, "--command-timeout", "30s")
     with coord.connect(url, timeout=30) as client:
+        # The condition never holds, so the put is repeated until it raises.
         with pytest.raises(SpaceExceeded):
             until(lambda: not client.put("large", bytes(300_000)), "the quota is reached")
         assert "NOSPACE" in cli("alarm", "list").out
@@ -201,7 +204,8 @@ def test_only_raw_output_contains_stored_control_characters(cli, endpoint, prefi
         with client.lock(hostile), client.register(hostile, "127.0.0.1:1", metadata={hostile: hostile}, zone=hostile):
             listings = ("services", "list", "locks", "queue list", "drain list", "config history /app/")
             for words in (*listings, "config get /app/", f"config diff /app/ {first}", f"unlock {hostile}"):
-                shown = "".join(cli(*words.split(" "))[1:])
+                result = cli(*words.split(" "))
+                shown = result.out + result.err
                 assert r"x\x1b]0;" in shown, words
                 assert shown.replace("\n", "").isprintable() is True, words
 

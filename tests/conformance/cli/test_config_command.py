@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import pydantic
 import pytest
@@ -41,13 +42,13 @@ def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]
 
 
 def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> None:
-    """Three changes (a `set`, a direct write and another `set`) are read back through each subcommand, and
-    then undone.
+    """Three changes (a `set`, a direct write and another `set`) are read back with `get`, `history` and `diff`. A
+    rollback then restores the first.
     """
     code, text, _ = run("set", "/app/", "level=debug", "db/host=a=b", "--author", "me")
     assert code == 0
     assert text.splitlines()[:2] == ["changed db/host", "changed level"]
-    first = int(text.split()[-1])
+    first = int(text.split()[-1])  # the output ends with the revision of the change
 
     # A direct write, which has no author.
     client.put("/app/level", "5")
@@ -60,10 +61,14 @@ def test_set_get_history_diff_and_rollback(run: Run, client: coord.Client) -> No
     assert run("get", "/app/", "level") == (0, "6\n", "")
 
     code, text, _ = run("history", "/app/")
-    rows = [line.split() for line in text.splitlines()]
-    assert [row[0] for row in rows[1:]] == [str(first), str(first + 1), str(first + 2)]
-    assert rows[1][3] == "me"
-    assert rows[2][1:3] == ["unknown", "(others)"]
+    _header, *rows = (line.split() for line in text.splitlines())
+    assert [row[0] for row in rows] == [str(first), str(first + 1), str(first + 2)]
+
+    # A row begins with the revision, the time (two words, or "unknown") and the author.
+    first_set, direct_write, _ = rows
+    assert first_set[3] == "me"
+    assert direct_write[1:3] == ["unknown", "(others)"]
+
     code, text, _ = run("history", "/app/", "-w", "json")
     assert [entry["fields"].get("level") for entry in json.loads(text)["history"]] == ["debug", "5", "6"]
 
@@ -143,9 +148,17 @@ class NewModel(pydantic.BaseModel):
     region: str = ""
 
 
-def published(client: coord.Client) -> tuple[int, ...]:
+class Published(NamedTuple):
+    reports: int
+    schemas: int
+
+
+def published(client: coord.Client) -> Published:
     """Return the number of status reports and of schemas that running processes have published."""
-    return tuple(client.range(f"coord/config-{kind}/", prefix=True).count for kind in ("status", "schemas"))
+    return Published(
+        reports=client.range("coord/config-status/", prefix=True).count,
+        schemas=client.range("coord/config-schemas/", prefix=True).count,
+    )
 
 
 def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client, tmp_path: Path) -> None:
@@ -153,16 +166,17 @@ def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client,
     --force is given. A field gets a warning only if no version has it.
     """
     # Before any process runs, nothing validates the value.
-    unchecked = run("set", "/app/", "workers=32").out.split()[-1]
+    unchecked_revision = run("set", "/app/", "workers=32").out.split()[-1]
     run("set", "/app/", "workers=8")
-    (file := tmp_path / "app.toml").write_text("workers = 32")
+    file = tmp_path / "app.toml"
+    file.write_text("workers = 32")
 
     with client.config("/app/", NewModel, author="new-1"):
         with client.config("/app/", OldModel, author="old-1"), client.config("/app/", OldModel, author="old-2"):
-            until(lambda: published(client) == (3, 2), "the processes have reported")
+            until(lambda: published(client) == Published(reports=3, schemas=2), "the processes have reported")
 
             # The old version allows at most 16 workers.
-            for command, argument in (("set", "workers=32"), ("apply", str(file)), ("rollback", unchecked)):
+            for command, argument in (("set", "workers=32"), ("apply", str(file)), ("rollback", unchecked_revision)):
                 code, _, err = run(command, "/app/", argument)
                 assert code == 1
                 assert "workers: Input should be less than or equal to 16 (for old-1, old-2)" in err
@@ -176,20 +190,24 @@ def test_an_edit_must_suit_every_running_version(run: Run, client: coord.Client,
             assert result.err == "coord config: warning: no running process has a field wokers\n"
             assert run("set", "/app/", "workers=32", "--force").code == 0
 
-        until(lambda: published(client) == (1, 1), "the old version has stopped")
+        until(lambda: published(client) == Published(reports=1, schemas=1), "the old version has stopped")
         result = run("set", "/app/", "workers=64")
         assert result.code == 0
         assert result.err == ""
 
 
 def test_a_mistyped_field_or_prefix_is_reported(run: Run, client: coord.Client) -> None:
-    """ "wokers" is no field of the running process, so --wait must not claim that it was applied."""
+    """The running process has no field "wokers", so --wait must not claim that it was applied."""
     with client.config("/app/", NewModel):
-        until(lambda: published(client) == (1, 1), "the process has reported")
+        until(lambda: published(client) == Published(reports=1, schemas=1), "the process has reported")
         no_effect = "coord config: wokers has no effect on the running processes\n"
+
+        # --force skips the check before the write, whose warning about the field would also be on stderr.
         result = run("set", "/app/", "wokers=5", "--wait", "--force")
         assert result.code == 0
         assert result.err == no_effect
+
+        # A real field in the same change is still confirmed.
         err = run("set", "/app/", "wokers=6", "workers=6", "--wait").err
         assert f"{no_effect}coord config: the other fields were applied by 1 of 1" in err
 
@@ -220,7 +238,7 @@ def test_apply_waits_like_set(run: Run, client: coord.Client, tmp_path: Path) ->
     """
     file = tmp_path / "app.yaml"
     with client.config("/app/", OldModel, author="old") as config:
-        until(lambda: published(client) == (1, 1), "the process has reported")
+        until(lambda: published(client) == Published(reports=1, schemas=1), "the process has reported")
 
         for text, status, says in (("workers: 5", 0, "applied by 1 of 1"), ("token: hunter2", 1, "rejected by old")):
             file.write_text(text)
@@ -239,7 +257,7 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
         client.config("/app/", NewModel, author="new") as new,
         client.config("/app/", report=False),
     ):
-        until(lambda: published(client) == (2, 2), "the processes have reported")
+        until(lambda: published(client) == Published(reports=2, schemas=2), "the processes have reported")
 
         result = run("set", "/app/", "workers=5", "--wait")
         assert result.code == 0
@@ -251,13 +269,14 @@ def test_status_wait_and_doctor_show_who_has_a_change(run: Run, client: coord.Cl
         assert "rejected by old: token: invalid value" in err
 
         rows = [line.split() for line in run("status", "/app/").out.splitlines()[1:]]
-        assert [[row[0], row[2]] for row in rows] == [["new", "applied"], ["old", "rejected"]]
+        states = [(name, state) for name, _revision, state, *_ in rows]
+        assert states == [("new", "applied"), ("old", "rejected")]
         assert [finding.message for finding in client.doctor() if finding.check == "config"] == [
             "rejected by old: token: invalid value (value_error)"
         ]
         assert new.revision == new.status().revision, "reports do not wake followers"
         report = client.range("coord/config-status/", prefix=True).items[0]
-    until(lambda: published(client) == (0, 0), "the processes have stopped")
+    until(lambda: published(client) == Published(reports=0, schemas=0), "the processes have stopped")
 
     # Leave a report behind whose process will never confirm.
     client.put(report.key, report.value)
@@ -294,16 +313,22 @@ def test_wait_needs_evidence(
         for key, state in next(remaining).items():
             # A report from before a loss of data has a revision far ahead of the store's, which confirms nothing.
             revision = {"applied": now, "of a lost history": now + 10**9}.get(state, 0)
-            status = ProcessStatus("web", revision, now if state == "rejected" else 0, "too high", (), "")
+            rejected = now if state == "rejected" else 0
+            status = ProcessStatus(
+                name="web", revision=revision, rejected=rejected, error="too high", kept=(), schema=""
+            )
             client.put(reports + key.encode(), json.dumps(asdict(status)))
 
     publish()
 
     # Each wait between two polls publishes the next reports instead of sleeping.
     monkeypatch.setattr("coord.cli.config_status.Mailbox", lambda: SimpleNamespace(wait=publish))
-    code, _, err = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(60 * (len(polls) - 1)))
 
-    assert code == bool(problem)
+    # With a single poll, the timeout is 0, so that the command gives up after it.
+    wait_seconds = 60 * (len(polls) - 1)
+    code, _, err = run("set", "/app/", "workers=5", "--wait", "--wait-timeout", str(wait_seconds))
+
+    assert code == (1 if problem else 0)
     assert problem in err
     assert ("stored nevertheless" in err) == bool(problem)
     assert client.config("/app/").stored().texts == {"workers": "5"}

@@ -119,7 +119,7 @@ def test_follow_gives_each_new_event_a_time(client: coord.Client, environment: d
 
 
 def test_a_range_that_ends_before_it_begins_is_refused(environment: dict[str, str]) -> None:
-    """At 03:12, `--since 03:10 --until 03:15` ends yesterday, and "No events." would be wrong."""
+    """The range is from one hour ago to two hours ago. Printing "No events." would hide the mistake."""
     with subprocesses.coord("history", "--since=1h", "--until=2h", environment=environment) as command:
         assert command.wait_for_exit(60) != 0
     assert "is before --since" in command.text

@@ -87,9 +87,11 @@ def test_a_configuration_needs_no_access_to_reports(
         until(lambda: config.current == {"level": "debug"}, "the change has arrived")
         assert config.error is None
 
-        # The client keeps no lease for reports that it cannot write.
-        assert reader._backend.keeper.live(10) is None
-        assert config.check({"level": "info"})[0].startswith("not checked: this user may not read")
+        # The client keeps no lease (of the default TTL) for reports that it cannot write.
+        assert reader._backend.keeper.live(ttl=10) is None
+
+        warnings = config.check({"level": "info"})
+        assert warnings[0].startswith("not checked: this user may not read")
         root.delete("r/app/level")
 
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
@@ -138,8 +140,8 @@ def test_users_roles_and_permissions_are_listed(auth_server: ServerProcess, api:
 
 
 def test_changes_of_users_and_roles(auth_server: ServerProcess, api: Api) -> None:
-    """A user gets a role and loses its permission, then gets a new password and is deleted. The calls that follow show
-    that each change took effect.
+    """A new user can write until its role loses the permission. Its old password fails after a change, and it is
+    unknown after its deletion.
     """
     with api.connect(auth_server.endpoint, **ROOT) as client:
         auth = client.auth
@@ -258,8 +260,8 @@ def wait_until_tokens_expire(server: ServerProcess) -> None:
 def test_refused_token_is_fetched_once_for_all(
     auth_server: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Twenty threads find the client's token invalid at about the same time. They must share the new one instead of
-    each logging in.
+    """Twenty threads find the client's token invalid at about the same time. They must share the new one, with at most
+    two logins among them.
     """
     with coord.Client(auth_server.endpoint, **ROOT) as client:
         client.put(prefix + b"k", "1")
@@ -274,7 +276,8 @@ def test_refused_token_is_fetched_once_for_all(
             for thread in threads:
                 thread.join()
 
-        assert 1 <= tokens_fetched(read_in_threads, monkeypatch) <= 2
+        logins = tokens_fetched(read_in_threads, monkeypatch)
+        assert 1 <= logins <= 2
 
 
 def test_a_server_without_authentication_is_asked_for_a_token_once(
@@ -289,7 +292,8 @@ def test_a_server_without_authentication_is_asked_for_a_token_once(
             for _ in range(3):
                 client.put(prefix + b"k", "1")
 
-        assert tokens_fetched(write_three_times, monkeypatch) == 1
+        logins = tokens_fetched(write_three_times, monkeypatch)
+        assert logins == 1
 
 
 def test_authentication_is_enabled_and_disabled_while_a_client_runs(

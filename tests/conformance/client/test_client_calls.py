@@ -103,7 +103,10 @@ def test_range(api: Api, client: Any) -> None:
     assert counted.count == 5
     assert counted.items == ()
 
-    assert api.run(client.read(ops.Get(b"a/", b"a0", min_mod_revision=last_two.items[0].mod_revision))).items
+    # A filter by revision is available through `read`. The newest key passes it.
+    newest = last_two.items[0]
+    assert api.run(client.read(ops.Get(b"a/", b"a0", min_mod_revision=newest.mod_revision))).items
+
     assert api.run(client.delete("a/", prefix=True)).deleted == 5
 
 
@@ -111,7 +114,8 @@ def test_a_client_is_confined_to_its_namespace(api: Api, client: Any, endpoint: 
     """Keys outside the namespace cannot be read or deleted, even with an unbounded range."""
     with api.connect(endpoint) as outside:
         # The namespace ends with "/", and "0" is the next byte, so this is the first key after the namespace.
-        api.run(outside.put(prefix[:-1] + b"0", "neighbour"))
+        neighbour = prefix[:-1] + b"0"
+        api.run(outside.put(neighbour, "neighbour"))
         api.run(client.put("k", "mine"))
         assert api.run(outside.get(prefix + b"k")).text == "mine"
 
@@ -119,8 +123,8 @@ def test_a_client_is_confined_to_its_namespace(api: Api, client: Any, endpoint: 
         assert [item.key for item in api.run(client.range("\x00", from_key=True)).items] == [b"k"]
         assert api.run(client.delete("", from_key=True)).deleted == 1
 
-        assert api.run(outside.get(prefix[:-1] + b"0")).text == "neighbour"
-        api.run(outside.delete(prefix[:-1] + b"0"))
+        assert api.run(outside.get(neighbour)).text == "neighbour"
+        api.run(outside.delete(neighbour))
 
 
 def test_scan(api: Api, client: Any) -> None:
@@ -154,6 +158,7 @@ def test_scan_shows_one_revision(endpoint: str, prefix: bytes) -> None:
 def test_txn(api: Api, client: Any) -> None:
     created = api.run(client.txn().when(missing("k")).put("k", "1").get("k").commit())
     assert created
+    # `range(n)` is the result of the read at position n of the branch that ran.
     assert created.range(1).first.text == "1"
 
     # Now the key exists, so the other branch runs.
@@ -165,14 +170,17 @@ def test_txn(api: Api, client: Any) -> None:
     revision = created.header.revision
     guarded = client.txn().when(value("k") == "1", mod_revision("k") == revision, version("k") < 2)
     moved = api.run(guarded.delete("k", previous=True).put("l", "3").commit())
-    assert [item.text for item in moved.results[0].previous] == ["1"]
-    assert moved.results[1].previous is None
+    deleted, written = moved.results
+    assert [item.text for item in deleted.previous] == ["1"]
+    assert written.previous is None
 
     # A transaction may contain another.
-    inner = ops.Txn((missing("x"),), (ops.put("x", "y"), ops.get("x")), ())
+    inner = ops.Txn(compares=(missing("x"),), then=(ops.put("x", "y"), ops.get("x")))
     nested = api.run(client.txn().then(inner, ops.get("x")).commit())
-    assert nested.results[0].results[1].first.key == b"x"
-    assert isinstance(nested.results[1], RangeResult)
+    inner_result, outer_read = nested.results
+    _, inner_read = inner_result.results
+    assert inner_read.first.key == b"x"
+    assert isinstance(outer_read, RangeResult)
 
 
 def test_txn_rejects_other_types_than_comparisons_and_operations(api: Api, client: Any) -> None:
@@ -326,7 +334,7 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
         assert refused.outcome_known
 
         with pytest.raises(SpaceExceeded):
-            api.run(client.session(7, timeout=None))  # a prerequisite for locks and registrations
+            api.run(client.session(ttl=7, timeout=None))  # a prerequisite for locks and registrations
         assert api.run(client.get("k0")) is not None
 
         (alarm,) = api.run(client.maintenance.alarms())

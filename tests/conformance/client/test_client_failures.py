@@ -164,7 +164,8 @@ def test_non_blocking_calls_fail_fast_during_an_outage(own_server: ServerProcess
             assert attempt() == "attempted"
             until(lambda: attempt() == "skipped", "calls are no longer attempted")
 
-        until(lambda: client._reset_detector.monitor.outage is None, "the end of the outage is detected without a call")
+        monitor = client._reset_detector.monitor
+        until(lambda: monitor.outage is None, "the end of the outage is detected without a call")
         until(lambda: attempt() == "answered", "calls work again")
 
 
@@ -195,7 +196,7 @@ def test_timeout_zero_makes_one_attempt(dead_port: str, api: Api) -> None:
 
 
 def test_failover_from_a_dead_endpoint(own_server: ServerProcess, dead_port: str, api: Api, prefix: bytes) -> None:
-    """This holds regardless of which of the two is tried first."""
+    """One endpoint refuses connections. Several clients are made, because each may begin with either endpoint."""
     for _ in range(6):
         with api.connect(f"{dead_port},{own_server.target}", timeout=20) as client:
             api.run(client.put(key(prefix), "x"))
@@ -245,7 +246,7 @@ def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, api: A
 
 
 def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, api: Api, server: ServerProcess) -> None:
-    """The two servers are not a cluster, so a lost history shows that the second one was contacted."""
+    """The two servers belong to different clusters, so `ClusterReset` shows that the second one was contacted."""
     with api.connect(f"{own_server.endpoint},{server.endpoint}") as client:
         # Begin with the server that will be frozen.
         client._core.endpoints.current = address.parse(own_server.endpoint).endpoints[0]
@@ -290,7 +291,7 @@ def test_leases_of_the_new_cluster_survive_a_replacement(server_kind: str, api: 
             api.run(client.get("a"))
 
         # This lease is granted by the new cluster, and opening a watch must not end it.
-        session = api.run(client.session(30))
+        session = api.run(client.session(ttl=30))
         watch = api.enter(client.watch("a"))
         with closing(watch._opened()):
             api.run(client.put("a", "y"))
@@ -323,7 +324,7 @@ def test_close_ends_calls_in_flight(own_server: ServerProcess, prefix: bytes) ->
 
 
 def test_close_ends_waiting_for_a_dead_server(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The read has failed once and would wait 1,000 seconds before its next attempt. `close` must wake it."""
+    """The read has failed once and would wait about 1,000 seconds before its next attempt. `close` must wake it."""
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
     monkeypatch.setattr(retry, "DELAY_LIMIT", 1000.0)
     with Client(dead_port, timeout=None) as client:

@@ -98,14 +98,16 @@ def test_name_in_the_certificate(secure_server: ServerProcess, client_tls: Tls, 
     """The server's certificate lists other.test but not wrong.test. A wrong name must fail even without a timeout, and
     not be retried forever.
     """
-    for name, accepted in (("other.test", True), ("wrong.test", False)):
-        tls = replace(client_tls, server_name=name)
-        with api.connect(secure_server.endpoint, tls=tls) as client:
-            if accepted:
-                api.run(client.put("a", "1"))
-                continue
-            with pytest.raises(CertificateError, match=r"subjectAltName counts.*another name"):
-                api.run(client.put("a", "1", timeout=None))
+    listed_name = replace(client_tls, server_name="other.test")
+    with api.connect(secure_server.endpoint, tls=listed_name) as client:
+        api.run(client.put("a", "1"))
+
+    wrong_name = replace(client_tls, server_name="wrong.test")
+    with (
+        api.connect(secure_server.endpoint, tls=wrong_name) as client,
+        pytest.raises(CertificateError, match=r"subjectAltName counts.*another name"),
+    ):
+        api.run(client.put("a", "1", timeout=None))
 
 
 def test_unknown_authority(secure_server: ServerProcess, api: Api) -> None:
@@ -116,7 +118,7 @@ def test_unknown_authority(secure_server: ServerProcess, api: Api) -> None:
         with pytest.raises(CertificateError, match="not trusted"):
             api.run(client.put("a", "1", timeout=None))
         with pytest.raises(CertificateError, match="not trusted"):
-            api.run(client.session(10, timeout=None))
+            api.run(client.session(ttl=10, timeout=None))
         with pytest.raises(CertificateError, match="not trusted"):
             api.enter(client.watch("a", timeout=None))
 

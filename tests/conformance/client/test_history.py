@@ -86,18 +86,18 @@ def test_a_lock_passes_to_its_waiter_and_ends_with_a_lease(
 
     history = client.history("invoices")
     assert actions(history) == ["requested", "acquired", "requested", "released", "acquired", "lease_ended"]
-    assert history.events[4].message == f"{THIS_PROCESS} acquired invoices after {THIS_PROCESS}"
+    _, _, request, release, second_acquisition, lease_end = history.events
+    assert second_acquisition.message == f"{THIS_PROCESS} acquired invoices after {THIS_PROCESS}"
     assert [(tenure.who, tenure.fence) for tenure in history.tenures()] == [
         (THIS_PROCESS, first.fence),
         (THIS_PROCESS, second.fence),
     ]
 
     # Only the bundled server records when a revision was written, and why a lease ended.
-    request, release = history.events[2:4]
     assert history.has_times == (not server_kind.startswith("etcd"))
     assert (request.clock, release.clock) == (("server", "server") if history.has_times else ("client", ""))
     assert all(began - 0.11 <= event.time <= time.time() for event in history.events if event.time is not None)
-    assert history.events[-1].cause == ("revoked" if history.has_times else "")
+    assert lease_end.cause == ("revoked" if history.has_times else "")
 
 
 def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Client) -> None:
@@ -110,7 +110,8 @@ def test_a_broken_lock_names_the_operator(client: coord.Client, other: coord.Cli
 
     history = client.history("invoices")
     assert actions(history) == ["requested", "acquired", "broken", "revoke"]
-    assert history.events[2].message == f"{THIS_PROCESS} lost invoices: broken by {THIS_PROCESS}"
+    _, _, broken, _ = history.events
+    assert broken.message == f"{THIS_PROCESS} lost invoices: broken by {THIS_PROCESS}"
 
 
 def test_shared_locks_admit_several_and_a_cause_is_not_guessed(client: coord.Client) -> None:
@@ -134,10 +135,11 @@ def test_a_waiter_that_leaves_with_the_holder_is_not_the_predecessor(client: coo
     """The holder and the first waiter leave in one revision. The third contender follows the holder, since that waiter
     never held the lock.
     """
-    holder, waiter, _ = (add_contender(client, "invoices") for _ in range(3))
+    holder, waiter, _third = (add_contender(client, "invoices") for _ in range(3))
     client.txn().delete(holder).delete(waiter).commit()
-    events = client.history("invoices").events
-    assert events[-1].message.endswith(f"acquired invoices after {events[0].who}")
+
+    request_of_the_holder, *_, last = client.history("invoices").events
+    assert last.message.endswith(f"acquired invoices after {request_of_the_holder.who}")
 
 
 def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
@@ -147,7 +149,8 @@ def test_a_leader_is_named_by_its_process_key(client: coord.Client) -> None:
 
     history = client.history("scheduler")
     assert actions(history) == ["requested", "acquired", "proclaimed", "released"]
-    assert history.events[1].message == f"first on {THIS_PROCESS} became the leader of scheduler"
+    _, acquired, _, _ = history.events
+    assert acquired.message == f"first on {THIS_PROCESS} became the leader of scheduler"
     assert {(event.kind, event.pid) for event in history.events} == {("election", os.getpid())}
 
 
@@ -157,7 +160,7 @@ def test_the_process_key_of_another_namespace_is_no_leader(client: coord.Client)
     """
     add_contender(client, "app/coord/processes", pid=1)
     add_contender(client, "app/invoices")
-    assert [event.name for event in client.lock_graph().locks] == ["app/invoices"]
+    assert [lock.name for lock in client.lock_graph().locks] == ["app/invoices"]
     assert not client.history("app/coord/processes").events
 
 
@@ -170,6 +173,7 @@ def test_a_leader_is_named_without_the_password_of_its_url(client: coord.Client)
 
 
 def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, other: coord.Client) -> None:
+    """The lock is detached and adopted. The history shows two tenures with the same fencing token."""
     named_lease(other)
     guard = client.lock("export").acquire()
     with other.adopt(guard.detach(ttl=60)):
@@ -181,7 +185,9 @@ def test_a_handover_begins_a_tenure_with_the_same_token(client: coord.Client, ot
 
 
 def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Client, other: coord.Client) -> None:
-    """The password "hunter2" is stored everywhere, and may appear only in the details of the two failures."""
+    """The history must describe what happens to a service, a configuration, a queue and a periodic job. Each is given
+    the password "hunter2", which may appear in an event's details only for the two failures.
+    """
     named_lease(other)
     other.register("orders", "amqp://shop:hunter2@127.0.0.1:1", metadata={"token": "hunter2"}).open()
     client.drains("orders").add(reason="upgrade")
@@ -200,7 +206,10 @@ def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Cl
     with pytest.raises(KeyError), queue.take():
         raise KeyError("hunter2")
 
-    schedule = client.every("365d", name="cleanup")(lambda: {"": ""}["hunter2"]).start()
+    def fail() -> None:
+        raise KeyError("hunter2")
+
+    schedule = client.every("365d", name="cleanup")(fail).start()
     client.periodic_job("cleanup").run_now()
     until(lambda: "failed" in actions(client.history("cleanup")), "the run")
     schedule.stop()
@@ -234,9 +243,20 @@ def test_foreign_values_are_no_error(client: coord.Client) -> None:
     Reading the history must not raise, and its messages must be encodable.
     """
     lease = client.lease.grant(600).id
-    keys = ("processes/1", "services/a/b", "services/a/!drain/", "config/a/1", "config-status/a/1", "every/a/runs/1")
+    keys = (
+        "coord/processes/1",
+        "coord/services/a/b",
+        "coord/services/a/!drain/",
+        "coord/config/a/1",
+        "coord/config-status/a/1",
+        "coord/every/a/runs/1",
+        "coord/queues/a/failures/",
+        "coord/actions/1",
+        "coord/",
+        f"a/{lease:x}",  # a contender for the lock "a"
+    )
     for value in ("[]", "\udcff", r'{"host":"\ud800","client":"a","pid":1e999,"since":1e999}'):
-        for key in (*(f"coord/{suffix}" for suffix in (*keys, "queues/a/failures/", "actions/1", "")), f"a/{lease:x}"):
+        for key in keys:
             client.put(key, value.encode(errors="surrogateescape"), lease=lease)
 
     assert "\n".join(event.message for event in client.history().events).encode()
@@ -248,16 +268,16 @@ def test_a_limited_history_begins_with_the_current_holder_and_waiters(client: co
     """
     holder = add_contender(client, "invoices")
     _ = add_contender(client, "invoices")
-    joined = client.put("other", "").header.revision
+    before_deletion = client.put("other", "").header.revision
     last = client.delete(holder).header.revision
 
     progress: list[tuple[int, int]] = []
     history = client.history(
-        "invoices", max_revisions=last - joined, on_progress=lambda done, total: progress.append((done, total))
+        "invoices", max_revisions=last - before_deletion, on_progress=lambda done, total: progress.append((done, total))
     )
 
     assert history.begins == "limit"
-    assert progress[-1] == (last - joined, last - joined)
+    assert progress[-1] == (last - before_deletion, last - before_deletion)
     assert actions(history) == ["holding", "waiting", "ended", "acquired"]
 
 
@@ -322,7 +342,8 @@ def test_compaction_and_permissions(server_kind: str, caplog: pytest.LogCaptureF
             first = add_contender(client, "invoices")
             before = client.history("invoices")
             add_contender(client, "invoices")
-            client.compact(compacted := client.delete(first).header.revision)
+            compacted = client.delete(first).header.revision
+            client.compact(compacted)
 
             history = client.history("invoices", max_revisions=None)
             assert history.begins == "compaction"

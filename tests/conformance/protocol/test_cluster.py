@@ -49,9 +49,9 @@ def test_ids_of_a_server_that_lost_its_data(fresh, expected):
     with contextlib.closing(Wire(wire.server.start())) as again:
         after = again.status().header
 
-    # A set with one element means that both IDs were kept, or that both changed.
-    kept = {after.member_id == before.member_id, after.cluster_id == before.cluster_id}
-    assert kept == {expected("ids after losing the data") == "same"}
+    keeps_ids = expected("ids after losing the data") == "same"
+    assert (after.member_id == before.member_id) == keeps_ids
+    assert (after.cluster_id == before.cluster_id) == keeps_ids
 
 
 def test_peer_urls(wire):

@@ -40,7 +40,8 @@ def test_the_bundled_server_knows_every_flag_in_the_help(run, server_kind):
     """Every flag in the help of the server under test, which may be etcd, is looked up among the bundled server's
     flags.
     """
-    names = re.findall(r"^  --([a-z0-9-]+)", run("--help")[1], re.MULTILINE)
+    _, help_text = run("--help")
+    names = re.findall(r"^  --([a-z0-9-]+)", help_text, re.MULTILINE)
 
     # The lower bound shows that the pattern still matches the help text.
     assert len(names) >= {"bundled": 80, "etcd34": 80}.get(server_kind, 101)

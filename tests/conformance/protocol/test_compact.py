@@ -38,8 +38,9 @@ def test_compact_of_a_negative_revision(fresh):
 
 
 def test_future_revision_is_refused(compacting, prefix):
+    revision = compacting.put(prefix).header.revision
     with refused(FUTURE):
-        compacting.compact(compacting.put(prefix).header.revision + 1)
+        compacting.compact(revision + 1)
 
 
 def test_same_revision_twice_is_refused(compacting, prefix):
@@ -52,7 +53,9 @@ def test_same_revision_twice_is_refused(compacting, prefix):
 def test_compact_does_not_raise_the_revision(compacting, prefix):
     compacting.put(prefix)
     revision = compacting.put(prefix).header.revision
-    assert compacting.compact(revision - 1).header.revision == revision
+
+    response = compacting.compact(revision - 1)
+    assert response.header.revision == revision
     assert compacting.revision() == revision
 
 
@@ -93,7 +96,9 @@ def test_deleted_keys_stay_deleted(compacting, prefix):
 
 
 def test_a_key_that_is_recreated_before_and_after_the_compacted_revision(compacting, prefix):
-    """The key is created and deleted before the compacted revision, and again after it."""
+    """The key is created three times: before, exactly at and after the compacted revision, with a deletion in between
+    each time. The second life, its end and the third must stay readable.
+    """
     compacting.put(prefix, b"first")
     compacting.delete(prefix)
     at = compacting.put(prefix, b"second").header.revision
@@ -110,7 +115,7 @@ def test_lease_of_a_key_survives(compacting, prefix):
     """The put that attached the key lies before the compacted revision. Revoking the lease must still
     delete the key.
     """
-    lease = compacting.grant(600).ID
+    lease = compacting.grant(ttl=600).ID
     compacting.put(prefix, lease=lease)
     compacting.put(prefix + b"x")
 

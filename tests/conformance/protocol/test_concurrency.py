@@ -76,7 +76,7 @@ def test_transfers_keep_the_sum(wire, prefix):
             first, second = wire.range(prefix, end_of(prefix)).kvs
             unchanged = [compare(kv.key, "mod_revision", "=", kv.mod_revision) for kv in (first, second)]
             moved = [op_put(one, b"%d" % (int(first.value) - 1)), op_put(two, b"%d" % (int(second.value) + 1))]
-            if wire.txn(unchanged, moved).succeeded:
+            if wire.txn(compare=unchanged, success=moved).succeeded:
                 return
 
     reader = threading.Thread(target=read_sums)
@@ -96,7 +96,7 @@ def test_revoke_against_put_leaves_no_key_behind(wire, prefix):
     """
     refusals: set[str] = set()
     for number in range(20):
-        lease = wire.grant(600).ID
+        lease = wire.grant(ttl=600).ID
         barrier = threading.Barrier(2)
 
         def put(lease=lease, barrier=barrier, key=prefix + b"%d" % number):

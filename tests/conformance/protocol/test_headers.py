@@ -70,7 +70,7 @@ def test_acknowledged_writes_survive_a_kill(fresh):
     the server is killed, the values, the lease's keys and the history must all be back.
     """
     wire = fresh()
-    lease = wire.grant(600).ID
+    lease = wire.grant(ttl=600).ID
     written = [wire.put(b"k%d" % (number % 10), b"%d" % number, lease=lease).header.revision for number in range(100)]
     wire.delete(b"k3")
 

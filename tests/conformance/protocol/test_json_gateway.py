@@ -263,15 +263,16 @@ def test_a_health_check_with_http2_is_no_success(newest_rules, server):
 
 def test_metrics(gateway):
     """Three puts on two keys and one deletion leave one key. Each of these four writes is a proposal and an fsync."""
-    for value in (BAR, BAR, FOO):
-        gateway.status("/v3/kv/put", {"key": value, "value": BAR})
+    for key in (BAR, BAR, FOO):
+        gateway.status("/v3/kv/put", {"key": key, "value": BAR})
     gateway.status("/v3/kv/deleterange", {"key": FOO})
 
     page = gateway.send("/metrics").read().decode()
     found = dict(line.rsplit(maxsplit=1) for line in page.splitlines())
 
-    names = "etcd_mvcc_put_total", "etcd_mvcc_delete_total", "etcd_debugging_mvcc_keys_total"
-    assert [found[name] for name in names] == ["3", "1", "1"]
+    assert found["etcd_mvcc_put_total"] == "3"
+    assert found["etcd_mvcc_delete_total"] == "1"
+    assert found["etcd_debugging_mvcc_keys_total"] == "1"
     assert found["etcd_server_has_leader"] == found["etcd_server_leader_changes_seen_total"] == "1"
     assert float(found["etcd_server_proposals_committed_total"]) > 4
     assert float(found["etcd_disk_wal_fsync_duration_seconds_count"]) >= 4
@@ -337,10 +338,8 @@ def test_watch_continues_after_the_body(server, prefix):
         lines = watching.send("/v3/watch", {"create_request": {"key": key}})
         assert json.loads(lines.readline())["result"]["created"] is True
 
-        for path, event_type in (
-            ("/v3/kv/put", None),
-            ("/v3/kv/deleterange", "DELETE"),
-        ):  # PUT, the default, is omitted
+        # The type PUT is the default, so the gateway omits it.
+        for path, event_type in (("/v3/kv/put", None), ("/v3/kv/deleterange", "DELETE")):
             writing.send(path, {"key": key}).read()
             (found,) = json.loads(lines.readline())["result"]["events"]
             assert found["kv"]["key"] == key
@@ -416,10 +415,15 @@ def test_settings(fresh_server):
     """Separate addresses for HTTP and metrics; allowed hosts and origins."""
     origin = "http://good.example:8080"
     with closing(Port()) as http_port, closing(Port()) as metrics_port:
-        addresses = [f"127.0.0.1:{port.number}" for port in (http_port, metrics_port)]
-        urls = (f"--listen-client-http-urls=http://{addresses[0]}", f"--listen-metrics-urls=http://{addresses[1]}")
+        http_address = f"127.0.0.1:{http_port.number}"
+        metrics_address = f"127.0.0.1:{metrics_port.number}"
+        urls = (f"--listen-client-http-urls=http://{http_address}", f"--listen-metrics-urls=http://{metrics_address}")
         server = fresh_server(*urls, f"--cors={origin}", "--host-whitelist=good.example,127.0.0.1")
-        with connected(addresses[0]) as gateway, connected(addresses[1]) as metrics, connected(server.target) as grpc:
+        with (
+            connected(http_address) as gateway,
+            connected(metrics_address) as metrics,
+            connected(server.target) as grpc,
+        ):
             # The HTTP address serves the gateway: a put, and a read of it.
             check(gateway, KEYS[:2])
             assert b"grpc_server_handled_total" in metrics.send("/metrics").read()

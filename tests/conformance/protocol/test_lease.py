@@ -28,11 +28,11 @@ def test_server_picks_a_positive_id(wire, lease):
 
 @pytest.mark.parametrize("wished", [1, 123456, 2**63 - 1])
 def test_requested_id_is_granted(wire, lease, wished):
-    assert lease(600, wished) == wished
+    assert lease(lease_id=wished) == wished
 
 
 def test_negative_id_is_granted(wire, prefix, lease):
-    assert lease(600, -7) == -7
+    assert lease(lease_id=-7) == -7
     wire.put(prefix, lease=-7)
     assert wire.get(prefix).lease == -7
     wire.revoke(-7)
@@ -41,7 +41,7 @@ def test_negative_id_is_granted(wire, prefix, lease):
 
 def test_grant_does_not_raise_the_revision(wire, prefix, lease):
     before = wire.put(prefix).header.revision
-    assert wire.grant(600, 4243).header.revision == before
+    assert wire.grant(ttl=600, lease=4243).header.revision == before
     assert wire.revoke(4243).header.revision == before
     assert wire.revision() == before
 
@@ -49,13 +49,13 @@ def test_grant_does_not_raise_the_revision(wire, prefix, lease):
 def test_id_in_use_is_refused(wire, lease):
     taken = lease()
     with refused(LEASE_EXISTS):
-        wire.grant(600, taken)
+        wire.grant(ttl=600, lease=taken)
 
 
 def test_id_can_be_used_again_after_revoke(wire, lease):
     taken = lease()
     wire.revoke(taken)
-    assert lease(600, taken) == taken
+    assert lease(lease_id=taken) == taken
 
 
 @pytest.mark.parametrize("ttl", [1, 0, -5, -(2**62)])
@@ -68,22 +68,22 @@ def test_short_ttl_is_raised_to_the_minimum(wire, ttl):
 
 def test_largest_ttl(wire):
     """etcd's limit is 9,000,000,000 seconds, about 285 years."""
-    response = wire.grant(9_000_000_000)
+    response = wire.grant(ttl=9_000_000_000)
     wire.revoke(response.ID)
     assert response.TTL == 9_000_000_000
     with refused(TTL_TOO_LARGE):
-        wire.grant(9_000_000_001)
+        wire.grant(ttl=9_000_000_001)
 
 
 def test_ttl_is_refused_before_the_id(wire, lease):
     """The request has two mistakes: the TTL is above the limit, and the ID is in use. The TTL is reported."""
     with refused(TTL_TOO_LARGE):
-        wire.grant(9_000_000_001, lease())
+        wire.grant(ttl=9_000_000_001, lease=lease())
 
 
 def test_minimum_follows_the_election_timeout(fresh):
     wire = fresh("--heartbeat-interval=500", "--election-timeout=3000")
-    assert wire.grant(1).TTL == 5  # 1.5 x 6 ticks of 0.5 s, rounded up
+    assert wire.grant(ttl=1).TTL == 5  # 1.5 x 6 ticks of 0.5 s, rounded up
 
 
 @pytest.mark.parametrize("lease_id", [UNKNOWN, 0, -1])
@@ -93,17 +93,18 @@ def test_revoke_of_an_unknown_lease_is_refused(wire, lease_id):
 
 
 def test_revoke_deletes_the_attached_keys_in_one_revision(wire, prefix):
-    lease_id = wire.grant(600).ID
+    lease_id = wire.grant(ttl=600).ID
     for name in (b"a", b"b", b"c"):
         wire.put(prefix + name, lease=lease_id)
     before = wire.put(prefix + b"stays").header.revision
 
-    assert wire.revoke(lease_id).header.revision == before + 1
+    revoked = wire.revoke(lease_id)
+    assert revoked.header.revision == before + 1
     assert [kv.key for kv in wire.range(prefix, end_of(prefix)).kvs] == [prefix + b"stays"]
 
 
 def test_time_to_live(wire, lease):
-    lease_id = lease(600)
+    lease_id = lease(ttl=600)
     response = wire.time_to_live(lease_id)
     assert lease_id == response.ID
     assert response.grantedTTL == 600
@@ -146,7 +147,7 @@ def test_leases_are_listed(wire, lease):
 
 
 def test_keep_alive_answers_with_the_granted_ttl(wire, prefix, lease):
-    lease_id = lease(600)
+    lease_id = lease(ttl=600)
     revision = wire.put(prefix).header.revision
 
     response = renew(wire.stream(methods.LEASE_KEEP_ALIVE), lease_id)
@@ -156,8 +157,8 @@ def test_keep_alive_answers_with_the_granted_ttl(wire, prefix, lease):
 
 
 def test_keep_alive_answers_each_request(wire, lease):
-    first = lease(600)
-    second = lease(300)
+    first = lease(ttl=600)
+    second = lease(ttl=300)
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
 
     for lease_id in (first, second, first):
@@ -173,20 +174,21 @@ def test_keep_alive_of_an_unknown_lease_is_ttl_zero_and_the_stream_lives(wire, l
     answer = renew(stream, lease_id)
     assert lease_id == answer.ID
     assert answer.TTL == 0
-    assert renew(stream, lease(600)).TTL == 600
+    assert renew(stream, lease(ttl=600)).TTL == 600
 
 
 def test_keep_alive_ends_cleanly_on_half_close(wire, lease):
     """When the client says that it will send no more requests, the server ends the call with OK."""
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
-    assert renew(stream, lease(600)).TTL == 600
+    assert renew(stream, lease(ttl=600)).TTL == 600
     stream.half_close()
-    assert stream.status()[0].name == "OK"
+    code, _ = stream.status()
+    assert code.name == "OK"
 
 
 def test_lease_of_a_thousand_keys(wire, prefix):
     """All 1,000 keys are listed for the lease, and revoking it deletes them in one revision."""
-    lease_id = wire.grant(600).ID
+    lease_id = wire.grant(ttl=600).ID
 
     # A transaction may have at most 128 operations.
     for start in range(0, 1000, 100):
@@ -194,5 +196,6 @@ def test_lease_of_a_thousand_keys(wire, prefix):
     before = wire.revision()
 
     assert len(wire.time_to_live(lease_id, keys=True).keys) == 1000
-    assert wire.revoke(lease_id).header.revision == before + 1
+    revoked = wire.revoke(lease_id)
+    assert revoked.header.revision == before + 1
     assert wire.range(prefix, end_of(prefix)).count == 0

@@ -1,6 +1,6 @@
 """Lease expiry, renewal and restarts. These tests run in real time.
 
-All waits are condition-based. Lower bounds come from the clock, upper bounds only from the retrier.
+The tests wait for conditions, so they check that a lease ends and that it does not end early, but not how promptly.
 
 `fresh(*flags)` starts an empty server for one test and returns a raw gRPC connection to it. `quick` is a connection to
 a shared server that grants leases as short as one second. `prefix` is a key that no other test uses, and no key begins
@@ -16,10 +16,12 @@ import pytest
 from coord._wire import methods, rpc_pb2
 from tests.support.waiting import until
 
+DELETE = 1  # the type of an event
+
 
 def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
     wire = fresh()
-    lease = wire.grant(1).ID
+    lease = wire.grant(ttl=1).ID
     for name in (b"c", b"a", b"b"):
         wire.put(name, lease=lease)
     revision = wire.put(b"stays").header.revision
@@ -28,7 +30,8 @@ def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
     stream.create(b"a", b"z", start_revision=revision + 1)  # the lease may already have expired
     response = stream.receive()
 
-    assert [(event.type, event.kv.key) for event in response.events] == [(1, b"a"), (1, b"b"), (1, b"c")]  # 1: DELETE
+    events = [(event.type, event.kv.key) for event in response.events]
+    assert events == [(DELETE, b"a"), (DELETE, b"b"), (DELETE, b"c")]
     assert {event.kv.mod_revision for event in response.events} == {revision + 1}
 
     # A TTL of -1 means that the lease does not exist.
@@ -38,14 +41,14 @@ def test_expiry_deletes_all_keys_in_one_sorted_revision(fresh):
 
 def test_lease_expires_not_before_its_ttl(quick, prefix):
     began = time.monotonic()
-    quick.put(prefix, lease=quick.grant(1).ID)
+    quick.put(prefix, lease=quick.grant(ttl=1).ID)
     until(lambda: quick.range(prefix).count == 0, "expiry")
     assert time.monotonic() - began >= 1.0
 
 
 def test_lease_without_keys_expires_without_a_revision(fresh):
     wire = fresh()
-    lease = wire.grant(1).ID
+    lease = wire.grant(ttl=1).ID
     until(lambda: lease not in wire.leases(), "expiry")
 
     # A new store begins at revision 1.
@@ -54,8 +57,8 @@ def test_lease_without_keys_expires_without_a_revision(fresh):
 
 def test_keep_alive_prolongs(quick, prefix):
     """Of two one-second leases, only the older one is renewed. Without the renewals it would expire first."""
-    kept = quick.grant(1).ID
-    abandoned = quick.grant(1).ID
+    kept = quick.grant(ttl=1).ID
+    abandoned = quick.grant(ttl=1).ID
     quick.put(prefix + b"kept", lease=kept)
     quick.put(prefix + b"left", lease=abandoned)
 
@@ -81,19 +84,18 @@ def test_keep_alive_prolongs(quick, prefix):
 
 def test_put_does_not_prolong(quick, prefix):
     """A key is put with a one-second lease again and again. If a put renewed the lease, none would ever be refused."""
-    lease = quick.grant(1).ID
+    lease = quick.grant(ttl=1).ID
 
-    def put_and_look():
+    def put_again():
         quick.put(prefix, lease=lease)
-        return lease not in quick.leases()
+        return False  # so that `until` repeats it
 
-    # a put that comes after the expiry is rejected, so the loop ends either way
     with pytest.raises(grpc.RpcError, match="requested lease not found"):
-        until(lambda: put_and_look() and False, "expiry in spite of the puts")
+        until(put_again, "expiry in spite of the puts")
 
 
 def test_time_to_live_falls_and_keep_alive_lifts_it(quick):
-    lease = quick.grant(10).ID
+    lease = quick.grant(ttl=10).ID
     until(lambda: quick.time_to_live(lease).TTL <= 7, "a time to live of 7")
 
     stream = quick.stream(methods.LEASE_KEEP_ALIVE)
@@ -108,7 +110,7 @@ def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
     than before.
     """
     wire = fresh()
-    lease = wire.grant(100).ID
+    lease = wire.grant(ttl=100).ID
     wire.put(b"a", lease=lease)
     wire.put(b"b", lease=lease)
     until(lambda: wire.time_to_live(lease).TTL <= 97, "some of the time to pass")
@@ -127,6 +129,6 @@ def test_restart_keeps_leases_and_gives_them_their_full_ttl(fresh):
 
 def test_lease_expires_after_a_restart(fresh):
     wire = fresh()
-    wire.put(b"k", lease=wire.grant(1).ID)
+    wire.put(b"k", lease=wire.grant(ttl=1).ID)
     wire.server.restart()
     until(lambda: wire.range(b"k").count == 0, "expiry after the restart")

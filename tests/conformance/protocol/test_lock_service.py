@@ -41,7 +41,7 @@ def campaign(wire, name, lease, value):
 
 def contenders(wire, name):
     """Return the keys of the holder and the waiters, in order of arrival."""
-    return keys(wire.range(name + b"/", end_of(name + b"/"), sort_target=2).kvs)
+    return keys(wire.range(name + b"/", end_of(name + b"/"), sort_target="CREATE").kvs)
 
 
 def refused_as_unknown(call, text):
@@ -117,7 +117,7 @@ def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
 
 def test_errors_have_no_code(wire, prefix):
     """These services report every error as UNKNOWN: an unknown lease, an empty key, no leader, and a missing field."""
-    refused_as_unknown(lock(wire, prefix, 12345).result, "etcdserver: requested lease not found")
+    refused_as_unknown(lock(wire, prefix, lease=12345).result, "etcdserver: requested lease not found")
     refused_as_unknown(lambda: unlock(wire, b""), "etcdserver: key is not provided")
     refused_as_unknown(
         lambda: wire.call(methods.LEADER, election_pb2.LeaderRequest(name=prefix)), "election: no leader"

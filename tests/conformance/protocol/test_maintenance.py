@@ -80,9 +80,9 @@ def test_alarms_can_be_listed_by_type(fresh):
     wire = fresh()
     member = wire.status().header.member_id
     wire.alarm(ACTIVATE, member, NOSPACE)
-    wire.alarm(ACTIVATE, 42, NOSPACE)
-    assert sorted(alarms(wire.alarm(GET, 0, NOSPACE))) == sorted([(member, NOSPACE), (42, NOSPACE)])
-    assert alarms(wire.alarm(GET, 0, CORRUPTION)) == []
+    wire.alarm(ACTIVATE, member=42, alarm=NOSPACE)
+    assert sorted(alarms(wire.alarm(GET, alarm=NOSPACE))) == sorted([(member, NOSPACE), (42, NOSPACE)])
+    assert alarms(wire.alarm(GET, alarm=CORRUPTION)) == []
 
 
 def test_deactivation_must_match_member_and_type(fresh):
@@ -90,7 +90,7 @@ def test_deactivation_must_match_member_and_type(fresh):
     wire = fresh()
     member = wire.status().header.member_id
     wire.alarm(ACTIVATE, member, NOSPACE)
-    assert alarms(wire.alarm(DEACTIVATE, 0, NOSPACE)) == []
+    assert alarms(wire.alarm(DEACTIVATE, member=0, alarm=NOSPACE)) == []
     assert alarms(wire.alarm(DEACTIVATE, member, CORRUPTION)) == []
     assert alarms(wire.alarm(GET)) == [(member, NOSPACE)]
 
@@ -125,9 +125,9 @@ def test_status_names_the_alarm(fresh):
 def test_status_names_an_alarm_of_an_unknown_type_by_its_number(fresh):
     """Any client may raise an alarm, and it persists. Status must keep working afterwards."""
     wire = fresh()
-    assert alarms(wire.alarm(ACTIVATE, 5, 9)) == [(5, 9)]  # member 5, type 9
+    assert alarms(wire.alarm(ACTIVATE, member=5, alarm=9)) == [(5, 9)]
     assert [error.split() for error in wire.status().errors] == [["memberID:5", "alarm:9"]]
-    assert alarms(wire.alarm(DEACTIVATE, 5, 9)) == [(5, 9)]
+    assert alarms(wire.alarm(DEACTIVATE, member=5, alarm=9)) == [(5, 9)]
     assert not wire.status().errors
 
 
@@ -135,7 +135,7 @@ def test_status_names_an_alarm_of_an_unknown_type_by_its_number(fresh):
 def full(fresh):
     """A server with a NOSPACE alarm and an existing key attached to a lease."""
     wire = fresh()
-    lease = wire.grant(600, 77).ID
+    lease = wire.grant(ttl=600, lease=77).ID
     wire.put(b"old", b"v")
     wire.put(b"leased", b"v", lease=lease)
     wire.alarm(ACTIVATE, wire.status().header.member_id, NOSPACE)
@@ -146,7 +146,7 @@ def test_nospace_refuses_what_takes_space(full):
     with refused(NO_SPACE):
         full.put(b"k", b"v")
     with refused(NO_SPACE):
-        full.grant(600)
+        full.grant(ttl=600)
     with refused(NO_SPACE):
         full.txn(success=[op_put(b"k")])
 
@@ -154,7 +154,7 @@ def test_nospace_refuses_what_takes_space(full):
 def test_nospace_refuses_a_txn_whose_untaken_branch_puts(full):
     """The comparison holds, so only the read would run. The put in the failure branch is enough for a refusal."""
     with refused(NO_SPACE):
-        full.txn([compare(b"old", "version", ">", 0)], [op_range(b"old")], [op_put(b"k")])
+        full.txn(compare=[compare(b"old", "version", ">", 0)], success=[op_range(b"old")], failure=[op_put(b"k")])
 
 
 def test_nospace_lets_everything_else_pass(full):
@@ -184,7 +184,7 @@ def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
         lambda: wire.delete(b"k"),
         lambda: wire.txn(success=[op_put(b"k")]),
         lambda: wire.compact(1),
-        lambda: wire.grant(600),
+        lambda: wire.grant(ttl=600),
         lambda: wire.revoke(1),
     ):
         with refused(CORRUPT):
@@ -225,7 +225,7 @@ def test_what_was_deleted_and_compacted_leaves_room_under_the_quota(fresh):
         for number in range(100):
             wire.put(b"k%d" % number, b"x" * 1_000_000)
 
-    wire.delete(b"k", b"l")
+    wire.delete(b"k", end=b"l")
     wire.compact(wire.revision(), physical=True)
     defragment(wire)
     until(lambda: wire.status().dbSizeInUse < 4_000_000, "the records are gone from the database")
@@ -264,7 +264,8 @@ def test_snapshot_is_a_database_and_its_hash(wire, prefix):
 def test_what_the_hashes_cover(fresh, expected):
     """Two intended differences: whether Hash covers roles, and what HashKV returns at the compacted revision."""
     wire = fresh()
-    revision = [wire.put(b"key", value).header.revision for value in (b"1", b"2")][-1]
+    wire.put(b"key", b"1")
+    revision = wire.put(b"key", b"2").header.revision
     of_database = rpc_pb2.HashRequest()
     of_keys = rpc_pb2.HashKVRequest(revision=revision)
 
@@ -324,7 +325,7 @@ def test_defragmentation_frees_space_and_keeps_the_data(fresh):
     for number in range(20):
         wire.put(b"k%02d" % number, b"x" * 1_000_000)
     wire.compact(wire.revision(), physical=True)  # returns once everything is in the file
-    wire.delete(b"k01", b"l")
+    wire.delete(b"k01", end=b"l")
     wire.compact(wire.revision(), physical=True)
 
     assert wire.status().dbSize > 15_000_000

@@ -1,7 +1,8 @@
 """Permissions: every method, called by six kinds of caller, gives the same result on every server.
 
-The table has one row per method. The columns are the callers: without a token, with an invalid or an expired one, a
-user who may use the keys under ``m/``, a user who may use none, and root.
+The table has at least one row per method. The callers are "nobody" (no token), "invalid" and "expired" (such tokens),
+"stranger" (a user without permissions), "root", and "owner", who may use the keys under ``m/``, read the key "one" and
+write the key "write".
 
 `newest_rules` skips a test on etcd before 3.7.
 

@@ -43,7 +43,8 @@ def test_undecodable_request_is_internal(wire, path):
 def test_undecodable_request_on_a_stream_ends_it(wire):
     stream = wire.watch()
     stream.send(b"\xff\xff\xff\xff")
-    assert stream.status()[0] is grpc.StatusCode.INTERNAL
+    code, _ = stream.status()
+    assert code is grpc.StatusCode.INTERNAL
 
 
 def test_unknown_fields_are_ignored_in_a_nested_message(wire, prefix):

@@ -83,6 +83,7 @@ def test_all_keys(fresh):
 
 @pytest.mark.parametrize("end", [b"a", b"b", b"B"], ids=["equal", "smaller", "much smaller"])
 def test_reversed_or_empty_interval_is_empty_not_an_error(wire, letters, end):
+    # The intervals are from a to a, from c to b, and from c to B.
     start = letters + (b"a" if end == b"a" else b"c")
     response = wire.range(start, letters + end)
     assert response.count == 0
@@ -341,8 +342,7 @@ def test_filter_with_unordered_sort_sorts_before_the_limit(wire, prefix):
     """
     for name, value in ((b"1", b"b"), (b"2", b"c"), (b"3", b"a")):
         wire.put(prefix + name, value)
-    fields = {"sort_target": VALUE, "limit": 1, "min_mod_revision": 1}
-    assert read_names(wire, prefix, **fields) == "3"
+    assert read_names(wire, prefix, sort_target=VALUE, limit=1, min_mod_revision=1) == "3"
 
 
 def test_filter_on_a_single_key(wire, prefix):
@@ -388,4 +388,4 @@ def test_range_stream_sends_the_same_in_parts(wire, prefix, expected):
     with refused((grpc.StatusCode.UNIMPLEMENTED, "RangeStream does not support revision filters")):
         parts(key=prefix, min_mod_revision=1)
     with refused((grpc.StatusCode.UNIMPLEMENTED, "RangeStream does not support custom sort orders")):
-        parts(key=prefix, sort_target=1, sort_order=1)
+        parts(key=prefix, sort_target=VERSION, sort_order=ASCEND)

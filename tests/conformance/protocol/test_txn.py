@@ -4,8 +4,7 @@
 server that tests may compact. `prefix` is a key that no other test uses, and no key begins with it yet.
 `refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
 
-The arguments of `wire.txn` and `op_txn` are the comparisons, the success branch and the failure branch. `response_of`
-unwraps the response to one operation. No lease has the ID 987654321.
+`op_txn` builds a nested transaction, and `response_of` unwraps the response to one operation.
 """
 
 import pytest
@@ -23,6 +22,8 @@ from tests.conformance.wire import (
     refused,
     response_of,
 )
+
+UNKNOWN_LEASE = 987654321
 
 
 def missing(key):
@@ -45,15 +46,15 @@ def test_empty_txn_succeeds_without_a_change(wire):
 
 
 def test_false_compare_takes_the_failure_branch(wire, prefix):
-    response = wire.txn([never(prefix)], [op_put(prefix, b"yes")], [op_put(prefix, b"no")])
+    response = wire.txn(compare=[never(prefix)], success=[op_put(prefix, b"yes")], failure=[op_put(prefix, b"no")])
     assert not response.succeeded
     assert wire.get(prefix).value == b"no"
 
 
 def test_all_compares_must_hold(wire, prefix):
-    assert not wire.txn([missing(prefix), never(prefix)]).succeeded
-    assert not wire.txn([never(prefix), missing(prefix)]).succeeded
-    assert wire.txn([missing(prefix), missing(prefix)]).succeeded
+    assert not wire.txn(compare=[missing(prefix), never(prefix)]).succeeded
+    assert not wire.txn(compare=[never(prefix), missing(prefix)]).succeeded
+    assert wire.txn(compare=[missing(prefix), missing(prefix)]).succeeded
 
 
 def test_one_response_for_each_op_in_order(wire, prefix):
@@ -71,22 +72,24 @@ def test_all_changes_share_one_revision(wire, prefix):
 
 def test_reads_see_earlier_writes_of_the_txn(wire, prefix):
     response = wire.txn(success=[op_put(prefix, b"new"), op_range(prefix)])
-    assert pairs(response_of(response.responses[1]).kvs) == [(prefix, b"new")]
+    _, read = response.responses
+    assert pairs(response_of(read).kvs) == [(prefix, b"new")]
 
 
 def test_read_of_an_older_revision_in_the_txn(wire, prefix):
     revision = wire.put(prefix, b"old").header.revision
     response = wire.txn(success=[op_put(prefix, b"new"), op_range(prefix, revision=revision)])
-    assert pairs(response_of(response.responses[1]).kvs) == [(prefix, b"old")]
+    _, read = response.responses
+    assert pairs(response_of(read).kvs) == [(prefix, b"old")]
 
 
 def test_range_options_work_in_a_txn(wire, prefix):
     for name in (b"a", b"b", b"c"):
         wire.put(prefix + name, b"v")
 
-    # Sort order 2 is descending.
-    fields = {"limit": 2, "sort_order": 2, "keys_only": True}
-    found = response_of(wire.txn(success=[op_range(prefix, end_of(prefix), **fields)]).responses[0])
+    read = op_range(prefix, end_of(prefix), limit=2, sort_order="DESCEND", keys_only=True)
+    response = wire.txn(success=[read])
+    found = response_of(response.responses[0])
 
     assert pairs(found.kvs) == [(prefix + b"c", b""), (prefix + b"b", b"")]
     assert found.more is True
@@ -156,8 +159,10 @@ def test_nested_txn_takes_its_own_branch(wire, prefix):
     """The outer comparison holds and the inner one fails, so only the inner failure branch writes, which puts b."""
     wire.put(prefix + b"there")
 
-    inner = op_txn([missing(prefix + b"there")], [op_put(prefix + b"a")], [op_put(prefix + b"b")])
-    response = wire.txn([missing(prefix)], [inner])
+    inner = op_txn(
+        compare=[missing(prefix + b"there")], success=[op_put(prefix + b"a")], failure=[op_put(prefix + b"b")]
+    )
+    response = wire.txn(compare=[missing(prefix)], success=[inner])
 
     nested = response_of(response.responses[0])
     assert response.succeeded is True
@@ -177,9 +182,10 @@ def test_nested_compare_does_not_see_effects_of_the_outer_txn(wire, prefix):
     """All comparisons are evaluated before any operation runs, so the key that the outer put creates is
     still missing.
     """
-    inner = op_txn([missing(prefix)], [op_put(prefix + b"unseen")], [op_put(prefix + b"seen")])
+    inner = op_txn(compare=[missing(prefix)], success=[op_put(prefix + b"unseen")], failure=[op_put(prefix + b"seen")])
     response = wire.txn(success=[op_put(prefix, b"v"), inner])
-    assert response_of(response.responses[1]).succeeded
+    _, nested = response.responses
+    assert response_of(nested).succeeded
     assert wire.range(prefix + b"unseen").count == 1
 
 
@@ -202,7 +208,7 @@ def test_ignoring_does_not_see_a_key_made_by_the_txn(wire, prefix, option):
 def test_unknown_lease_undoes_the_whole_txn(wire, prefix):
     before = wire.revision()
     with refused(LEASE_NOT_FOUND):
-        wire.txn(success=[op_put(prefix + b"a"), op_put(prefix + b"b", lease=987654321)])
+        wire.txn(success=[op_put(prefix + b"a"), op_put(prefix + b"b", lease=UNKNOWN_LEASE)])
     assert wire.revision() == before
     assert wire.range(prefix, end_of(prefix)).count == 0
 
@@ -236,7 +242,7 @@ def test_negative_revision_in_a_txn_is_compacted_after_a_compaction(compacting, 
 @pytest.mark.parametrize(
     "untaken",
     [
-        lambda prefix: op_put(prefix, lease=987654321),
+        lambda prefix: op_put(prefix, lease=UNKNOWN_LEASE),
         lambda prefix: op_put(prefix, ignore_value=True),
         lambda prefix: op_range(prefix, revision=2**60),
     ],
@@ -244,14 +250,14 @@ def test_negative_revision_in_a_txn_is_compacted_after_a_compaction(compacting, 
 )
 def test_branch_not_taken_is_not_checked_against_the_store(wire, prefix, untaken):
     """Each of these operations would be refused if it ran. It is in the failure branch, and the comparison holds."""
-    response = wire.txn([missing(prefix)], [op_put(prefix + b"a")], [untaken(prefix)])
+    response = wire.txn(compare=[missing(prefix)], success=[op_put(prefix + b"a")], failure=[untaken(prefix)])
     assert response.succeeded
 
 
 def test_nested_refusal_undoes_the_outer_txn(wire, prefix):
     before = wire.revision()
     with refused(LEASE_NOT_FOUND):
-        wire.txn(success=[op_put(prefix + b"a"), op_txn(success=[op_put(prefix + b"b", lease=987654321)])])
+        wire.txn(success=[op_put(prefix + b"a"), op_txn(success=[op_put(prefix + b"b", lease=UNKNOWN_LEASE)])])
     assert wire.revision() == before
 
 

@@ -4,9 +4,9 @@
 one test and returns such a connection to it. `prefix` is a key that no other test uses, and no key begins with it yet.
 `refused(ERROR)` asserts that its block fails with exactly that gRPC code and message.
 
-The arguments of `wire.txn` and `op_txn` are the comparisons, the success branch and the failure branch. A test of the
-order sends a request with two mistakes, and the error shows which is checked first: an empty key gives
-KEY_NOT_PROVIDED, and EMPTY_OP, an operation with no request in it, gives KEY_NOT_FOUND.
+`op_txn` builds a nested transaction. A test of the order sends a request with two mistakes, and the error shows which
+is checked first: an empty key gives KEY_NOT_PROVIDED, and EMPTY_OP, an operation with no request in it, gives
+KEY_NOT_FOUND.
 
 A transaction must not put a key twice, or put a key that it deletes (DUPLICATE_KEY). Each of its lists may have 128
 entries (TOO_MANY_OPS). A nested transaction's budget is 128 minus the longest list around it.
@@ -27,6 +27,10 @@ from tests.conformance.wire import compare, end_of, op_delete, op_put, op_range,
 
 EMPTY_OP = rpc_pb2.RequestOp()
 
+# The types of events.
+PUT = 0
+DELETE = 1
+
 
 def always_true(prefix):
     return compare(prefix, "version", ">", -1)
@@ -42,7 +46,7 @@ def always_true(prefix):
         (op_put(b"k", b"v", ignore_value=True), VALUE_PROVIDED),
         (op_put(b"k", lease=5, ignore_lease=True), LEASE_PROVIDED),
         (op_txn(success=[op_put(b"")]), KEY_NOT_PROVIDED),
-        (op_txn([compare(b"", "version", "=", 0)]), KEY_NOT_PROVIDED),
+        (op_txn(compare=[compare(b"", "version", "=", 0)]), KEY_NOT_PROVIDED),
     ],
     ids=["range", "put", "delete", "value given", "lease given", "nested put", "nested compare"],
 )
@@ -54,7 +58,7 @@ def test_ops_of_both_branches_are_checked(wire, branch, op, error):
 
 def test_compare_needs_a_key(wire):
     with refused(KEY_NOT_PROVIDED):
-        wire.txn([compare(b"", "version", "=", 0)])
+        wire.txn(compare=[compare(b"", "version", "=", 0)])
 
 
 @pytest.mark.parametrize("branch", ["success", "failure"])
@@ -65,7 +69,7 @@ def test_empty_op_is_key_not_found(wire, branch):
 
 def test_compares_are_checked_before_ops(wire):
     with refused(KEY_NOT_PROVIDED):
-        wire.txn([compare(b"", "version", "=", 0)], [EMPTY_OP])
+        wire.txn(compare=[compare(b"", "version", "=", 0)], success=[EMPTY_OP])
 
 
 def test_success_is_checked_before_failure(wire):
@@ -78,7 +82,7 @@ def test_success_is_checked_before_failure(wire):
 def test_number_of_ops_is_checked_first(wire):
     """Every key here is empty, but the 129 operations are what is reported."""
     with refused(TOO_MANY_OPS):
-        wire.txn([compare(b"", "version", "=", 0)], [op_put(b"")] * 129)
+        wire.txn(compare=[compare(b"", "version", "=", 0)], success=[op_put(b"")] * 129)
 
 
 def test_ops_are_checked_before_duplicates(wire, prefix):
@@ -99,7 +103,9 @@ def test_key_put_twice(wire, prefix, branch):
 
 def test_branches_are_independent_of_each_other(wire, prefix):
     """Both branches put the same key. That is no duplicate, because only one of them runs."""
-    assert wire.txn([always_true(prefix)], [op_put(prefix)], [op_put(prefix), op_delete(prefix + b"x")]).succeeded
+    assert wire.txn(
+        compare=[always_true(prefix)], success=[op_put(prefix)], failure=[op_put(prefix), op_delete(prefix + b"x")]
+    ).succeeded
 
 
 @pytest.mark.parametrize("first", ["put", "delete"])
@@ -129,11 +135,10 @@ def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
     ops = [op_put(b"zz", b"v"), op_delete(b"k", b"\0")]
     revision = wire.txn(success=ops if put_first else ops[::-1]).header.revision
 
-    events = stream.events(2 if put_first else 1)
-
-    # Event type 0 is a put, and 1 is a deletion.
+    expected_types = [PUT, DELETE] if put_first else [PUT]
+    events = stream.events(len(expected_types))
     assert [(event.type, event.kv.key, event.kv.mod_revision) for event in events] == [
-        (kind, b"zz", revision) for kind in ((0, 1) if put_first else (0,))
+        (kind, b"zz", revision) for kind in expected_types
     ]
 
 
@@ -155,7 +160,9 @@ def test_two_nested_txns_put_one_key(wire, prefix):
 
 
 def test_branches_of_one_nested_txn_may_put_the_same_key(wire, prefix):
-    assert wire.txn(success=[op_txn([always_true(prefix)], [op_put(prefix)], [op_put(prefix)])]).succeeded
+    assert wire.txn(
+        success=[op_txn(compare=[always_true(prefix)], success=[op_put(prefix)], failure=[op_put(prefix)])]
+    ).succeeded
 
 
 def test_nested_put_of_an_outer_deleted_key(wire, prefix):
@@ -186,7 +193,8 @@ def test_nested_put_then_nested_delete_is_accepted(wire, prefix):
     key is gone.
     """
     response = wire.txn(success=[op_txn(success=[op_put(prefix)]), op_txn(success=[op_delete(prefix)])])
-    deleted = response_of(response_of(response.responses[1]).responses[0])
+    _, deleting_txn = response.responses
+    deleted = response_of(response_of(deleting_txn).responses[0])
     assert deleted.deleted == 1
     assert wire.range(prefix).count == 0
 
@@ -210,7 +218,7 @@ def test_128_are_enough_and_129_too_many(wire, prefix, part):
 
 def test_parts_are_counted_apart(wire, prefix):
     """The comparisons and each branch have their own limit of 128, so this request must not be refused."""
-    wire.txn([always_true(prefix)] * 128, [op_range(prefix)] * 128, [op_range(prefix)] * 128)
+    wire.txn(compare=[always_true(prefix)] * 128, success=[op_range(prefix)] * 128, failure=[op_range(prefix)] * 128)
 
 
 def test_nested_budget_is_what_the_outer_list_leaves(wire, prefix):
@@ -224,7 +232,7 @@ def test_nested_budget_is_what_the_outer_list_leaves(wire, prefix):
 def test_nested_budget_counts_the_longest_outer_list(wire, prefix):
     """The 100 comparisons are the longest outer list, which leaves 28 operations for the nested transaction."""
     with refused(TOO_MANY_OPS):
-        wire.txn([always_true(prefix)] * 100, [op_txn(success=[op_range(prefix)] * 29)])
+        wire.txn(compare=[always_true(prefix)] * 100, success=[op_txn(success=[op_range(prefix)] * 29)])
 
 
 def test_nested_txns_do_not_share_their_budget(wire, prefix):

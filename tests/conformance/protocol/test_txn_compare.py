@@ -28,7 +28,7 @@ def stored(wire, prefix, lease):
 
 def holds(wire, *compares):
     """Return whether all the comparisons hold."""
-    return wire.txn(compares).succeeded
+    return wire.txn(compare=compares).succeeded
 
 
 def operands(kv, target):
@@ -70,39 +70,38 @@ def test_value_of_a_missing_key_fails_every_compare(wire, prefix, operator, oper
     assert not holds(wire, compare(prefix, "value", operator, operand))
 
 
-@pytest.mark.parametrize(("smaller", "larger"), [(b"a", b"aa"), (b"Z", b"a"), (b"\x7f", b"\x80"), (b"9", b"10")][:3])
+@pytest.mark.parametrize(("smaller", "larger"), [(b"a", b"aa"), (b"Z", b"a"), (b"\x7f", b"\x80")])
 def test_values_compare_as_unsigned_bytes(wire, prefix, smaller, larger):
     wire.put(prefix, larger)
     assert holds(wire, compare(prefix, "value", ">", smaller))
 
 
 def test_unknown_target_is_true(wire, stored):
-    """There is no target 9. etcd treats the two sides as equal, so EQUAL (0) holds whatever the operand is."""
-    odd = rpc_pb2.Compare(key=stored.key, target=9, result=0, version=-5)  # type: ignore[arg-type] # by number
+    """There is no target 9. etcd treats the two sides as equal, so EQUAL holds whatever the operand is."""
+    odd = rpc_pb2.Compare(key=stored.key, target=9, result="EQUAL", version=-5)  # type: ignore[arg-type] # by number
     assert holds(wire, odd)
 
 
 def test_unknown_result_is_true(wire, stored):
     """There is no operator 9. etcd lets such a comparison hold whatever the operand is."""
-    odd = rpc_pb2.Compare(key=stored.key, target=0, result=9, version=-5)  # type: ignore[arg-type] # by number
+    odd = rpc_pb2.Compare(key=stored.key, target="VERSION", result=9, version=-5)  # type: ignore[arg-type] # by number
     assert holds(wire, odd)
 
 
 def test_operand_of_another_target_counts_as_zero(wire, stored):
-    # target VERSION, but the operand is set as mod_revision: the version is compared with 0
-    odd = rpc_pb2.Compare(key=stored.key, target=0, result=1, mod_revision=2**60)  # type: ignore[arg-type] # by number
+    """The operand is set for mod_revision, so the version 3 is compared with 0 and not with 2**60."""
+    odd = rpc_pb2.Compare(key=stored.key, target="VERSION", result="GREATER", mod_revision=2**60)
     assert holds(wire, odd)
 
 
 def test_missing_operand_counts_as_zero(wire, prefix):
-    """The comparison is VERSION (0) EQUAL (0) without an operand, and a missing key has version 0."""
-    assert holds(wire, rpc_pb2.Compare(key=prefix, target=0, result=0))  # type: ignore[arg-type] # by number
+    """The key does not exist, so its version is 0."""
+    assert holds(wire, rpc_pb2.Compare(key=prefix, target="VERSION", result="EQUAL"))
 
 
 def test_missing_operand_of_a_value_counts_as_empty(wire, prefix):
-    """The comparison is VALUE (3) EQUAL (0) without an operand."""
     wire.put(prefix, b"")
-    assert holds(wire, rpc_pb2.Compare(key=prefix, target=3, result=0))  # type: ignore[arg-type] # by number
+    assert holds(wire, rpc_pb2.Compare(key=prefix, target="VALUE", result="EQUAL"))
 
 
 @pytest.fixture
@@ -115,29 +114,29 @@ def several(wire, prefix):
 
 def test_range_compare_fails_if_one_key_does_not(wire, several):
     """A comparison over a range must hold for every key, and b has version 2."""
-    assert not holds(wire, compare(several, "version", "=", 1, end_of(several)))
+    assert not holds(wire, compare(several, "version", "=", 1, end=end_of(several)))
 
 
 def test_range_compare_leaves_out_its_end(wire, several):
     """The range ends at b, whose version 2 would fail the comparison."""
-    assert holds(wire, compare(several + b"a", "version", "=", 1, several + b"b"))
+    assert holds(wire, compare(several + b"a", "version", "=", 1, end=several + b"b"))
 
 
 def test_range_compare_of_values(wire, several):
-    assert not holds(wire, compare(several, "value", "=", b"v", end_of(several)))
-    assert holds(wire, compare(several, "value", ">", b"u", end_of(several)))
+    assert not holds(wire, compare(several, "value", "=", b"v", end=end_of(several)))
+    assert holds(wire, compare(several, "value", ">", b"u", end=end_of(several)))
 
 
 @pytest.mark.parametrize("target", ["version", "create_revision", "mod_revision", "lease"])
 def test_range_compare_over_nothing_sees_zero(wire, prefix, target):
-    assert holds(wire, compare(prefix, target, "=", 0, end_of(prefix)))
-    assert not holds(wire, compare(prefix, target, ">", 0, end_of(prefix)))
+    assert holds(wire, compare(prefix, target, "=", 0, end=end_of(prefix)))
+    assert not holds(wire, compare(prefix, target, ">", 0, end=end_of(prefix)))
 
 
 def test_range_compare_of_values_over_nothing_is_false(wire, prefix):
-    assert not holds(wire, compare(prefix, "value", "!=", b"x", end_of(prefix)))
+    assert not holds(wire, compare(prefix, "value", "!=", b"x", end=end_of(prefix)))
 
 
 def test_range_compare_over_a_reversed_range_sees_zero(wire, several):
     """The range from c to a is empty, so it is compared like a missing key, although both keys exist."""
-    assert holds(wire, compare(several + b"c", "version", "=", 0, several + b"a"))
+    assert holds(wire, compare(several + b"c", "version", "=", 0, end=several + b"a"))

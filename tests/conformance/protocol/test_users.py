@@ -138,7 +138,9 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
 
     # Deleting the role "r" has also taken it away from this user.
     assert wire.call(methods.USER_GET, pb.AuthUserGetRequest(name="cert")).roles == []
-    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK  # never checked
+
+    # Authentication is disabled again, so the token is ignored.
+    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK
 
 
 def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) -> None:
@@ -162,7 +164,7 @@ def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) 
 def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire]) -> None:
     """The server revokes the leases itself, without a token."""
     wire = fresh(*FLAGS)
-    wire.put(b"k", lease=wire.grant(1).ID)
+    wire.put(b"k", lease=wire.grant(ttl=1).ID)
     enable(wire)
     token = login(wire)
     read = pb.RangeRequest(key=b"k")
@@ -170,7 +172,9 @@ def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire
 
 
 def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
-    """Tokens survive restarts but not user or role changes, after which only administrators' tokens stay valid."""
+    """A token survives a restart. A change of roles makes it outdated: root's token can then still administer, but no
+    longer read or write keys.
+    """
     certificate, key = Authority(tmp_path / "ca").issue("token")
     wire = fresh(*FLAGS, f"--auth-token=jwt,sign-method=ES256,pub-key={certificate},priv-key={key},ttl=1m")
     enable(wire)
@@ -182,10 +186,12 @@ def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
     wire.server.restart()
     until(lambda: status_of(wire, methods.KV_PUT, write, token) == OK, "the token is valid after the restart")
 
-    assert status_of(wire, methods.KV_PUT, write, ("authorization", f"Bearer {token[1]}")) == OK
+    # The token is also accepted in an Authorization header.
+    _, jwt = token
+    assert status_of(wire, methods.KV_PUT, write, ("authorization", f"Bearer {jwt}")) == OK
 
     # The end of the signature is overwritten.
-    assert status_of(wire, methods.KV_PUT, write, ("token", token[1][:-4] + "AAAA")) == statuses.INVALID_AUTH_TOKEN
+    assert status_of(wire, methods.KV_PUT, write, ("token", jwt[:-4] + "AAAA")) == statuses.INVALID_AUTH_TOKEN
 
     # The first new role makes the token outdated. It can still add the second, but can no longer use keys.
     for name in ("new", "newer"):

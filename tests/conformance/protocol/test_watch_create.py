@@ -57,10 +57,13 @@ def test_confirmations_and_rejections_arrive_in_order(wire, prefix):
     stream = wire.watch()
     ids = range(2**32, 2**32 + 128)
 
-    # Every fifth request has an empty range, and is rejected.
+    # Every fifth request has a range that ends where it begins, and is rejected.
+    rejected = {watch_id for watch_id in ids if watch_id % 5 == 0}
     for watch_id in ids:
-        stream.request_create(prefix, b"" if watch_id % 5 else prefix, watch_id=watch_id)
-    assert [stream.receive().watch_id for _ in ids] == [watch_id if watch_id % 5 else -1 for watch_id in ids]
+        stream.request_create(prefix, end=prefix if watch_id in rejected else b"", watch_id=watch_id)
+
+    replied = [stream.receive().watch_id for _ in ids]
+    assert replied == [-1 if watch_id in rejected else watch_id for watch_id in ids]
 
 
 def test_automatic_ids_skip_those_in_use(wire, prefix):
@@ -119,7 +122,7 @@ def test_cancel(wire, prefix):
     stream.create(prefix)
     revision = wire.put(prefix + b"other").header.revision
 
-    stream.cancel(0)
+    stream.cancel(watch_id=0)
     reply = stream.receive()
 
     assert reply.created is False
@@ -148,8 +151,9 @@ def test_no_event_follows_a_cancel(wire, prefix):
 def test_cancel_of_an_unknown_id_is_not_answered(wire, prefix):
     stream = wire.watch()
     stream.create(prefix)
-    stream.cancel(99)
-    # requests are handled in order, so the response to the next one would come second
+    stream.cancel(watch_id=99)
+
+    # Requests are handled in order, so a reply to the cancellation would arrive in place of this one.
     assert stream.create(prefix + b"b").watch_id == 1
 
 
@@ -215,7 +219,8 @@ def test_cancelled_call_ends(wire, prefix):
     stream = wire.watch()
     stream.create(prefix)
     stream.call.cancel()
-    assert stream.status()[0].name == "CANCELLED"
+    code, _ = stream.status()
+    assert code.name == "CANCELLED"
     wire.put(prefix)
 
 

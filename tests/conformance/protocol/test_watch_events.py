@@ -39,7 +39,7 @@ def test_delete_event_has_only_key_and_revision(wire, prefix, stream, lease):
     wire.put(prefix, b"v", lease=lease())
 
     revision = wire.delete(prefix).header.revision
-    event = stream.events(2)[1]
+    _put, event = stream.events(2)
 
     assert event.type == DELETE
     assert event.kv.key == prefix
@@ -83,7 +83,7 @@ def test_txn_of_puts_and_deletes_keeps_its_order(wire, prefix, stream):
 
 
 def test_revoked_lease_deletes_in_one_sorted_revision(wire, prefix, stream):
-    lease = wire.grant(600).ID
+    lease = wire.grant(ttl=600).ID
     for name in (b"c", b"a", b"b"):
         wire.put(prefix + name, lease=lease)
     stream.events(3)

@@ -18,6 +18,10 @@ from tests.support.waiting import until
 
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 
+# The types of events.
+PUT = 0
+DELETE = 1
+
 
 def test_history_is_replayed_from_the_start_revision_inclusively(wire, prefix):
     written = [wire.put(prefix, b"%d" % number).header.revision for number in range(5)]
@@ -43,8 +47,8 @@ def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
     stream.create(prefix, end_of(prefix), start_revision=first)
     shown = [(event.type, event.kv.key[-1:]) for event in stream.events(5)]
 
-    # Event type 0 is a put, and 1 is a deletion. Within the transaction, the events keep its order.
-    assert shown == [(0, b"c"), (0, b"b"), (1, b"c"), (0, b"a"), (0, b"a")]
+    # Within the transaction, the events keep its order.
+    assert shown == [(PUT, b"c"), (PUT, b"b"), (DELETE, b"c"), (PUT, b"a"), (PUT, b"a")]
 
 
 @pytest.mark.slow
@@ -130,7 +134,11 @@ def test_watcher_of_the_future_survives_a_compaction_below_it(compacting, prefix
     compacting.compact(revision + 1)
     compacting.put(prefix)
 
-    assert [compacting.put(prefix).header.revision, stream.events(1)[0].kv.mod_revision] == [revision + 3] * 2
+    at_the_start = compacting.put(prefix).header.revision
+    assert at_the_start == revision + 3
+
+    [event] = stream.events(1)
+    assert event.kv.mod_revision == revision + 3
 
 
 def test_negative_start(compacting, prefix, expected):
@@ -198,7 +206,7 @@ def test_progress_after_the_last_watcher_was_cancelled(wire, prefix, expected):
     """A create request follows the progress request. If its reply comes first, the progress request was dropped."""
     stream = wire.watch()
     stream.create(prefix)
-    stream.cancel(0)
+    stream.cancel(watch_id=0)
     assert stream.receive().canceled
 
     stream.progress()
@@ -244,6 +252,8 @@ def test_progress_notification(fresh, server_kind):
     assert list(notice.events) == []
 
     revision = wire.put(b"k").header.revision
+
+    # Both watchers get the event, but a notification may come between them.
     assert {stream.receive().watch_id for _ in range(2)} <= {0, 4}
     following = until(next_notification, "the notice after the events")
     assert following.watch_id == 4
@@ -259,7 +269,8 @@ def test_watch_resumes_over_a_restart_of_the_server(fresh):
     before = wire.watch()
     before.create(b"k")
     wire.server.restart()
-    assert before.status()[0].name == "UNAVAILABLE"
+    code, _ = before.status()
+    assert code.name == "UNAVAILABLE"
 
     wire.put(b"k", b"3")
     stream = wire.watch()
@@ -268,8 +279,11 @@ def test_watch_resumes_over_a_restart_of_the_server(fresh):
 
 
 def test_slow_reader_gets_every_event(wire, prefix):
+    """8 MB of events are written before the test takes the first. A thread of `stream` keeps receiving meanwhile, so
+    the server is not held back.
+    """
     stream = wire.watch()
     stream.create(prefix, end_of(prefix))
     value = b"x" * 20_000
-    written = [wire.put(prefix, value).header.revision for _ in range(400)]  # more than the transport buffers
+    written = [wire.put(prefix, value).header.revision for _ in range(400)]
     assert [event.kv.mod_revision for event in stream.events(400)] == written

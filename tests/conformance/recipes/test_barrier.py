@@ -26,7 +26,7 @@ def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> N
     indexes: list[list[int]] = [[], [], []]
 
     def work(party: coord.Client) -> None:
-        barrier = party.barrier("step", 3, timeout=PATIENCE, action=lambda: acted.append(len(acted)))
+        barrier = party.barrier("step", parties=3, timeout=PATIENCE, action=lambda: acted.append(len(acted)))
         for turn in range(3):
             index = barrier.wait()
             indexes[turn].append(index)
@@ -46,11 +46,12 @@ async def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix
     `BarrierBroken` instead of waiting forever.
     """
     async with coord.aio.connect(server.endpoint, namespace=prefix) as aio_client, asyncio.timeout(PATIENCE):
-        barrier = aio_client.barrier("step", 4)
-        assert sorted(await asyncio.gather(*(barrier.wait() for _ in range(4)))) == [0, 1, 2, 3]
+        barrier = aio_client.barrier("step", parties=4)
+        indexes = await asyncio.gather(*(barrier.wait() for _ in range(4)))
+        assert sorted(indexes) == [0, 1, 2, 3]
 
         first, second = (asyncio.create_task(barrier.wait()) for _ in range(2))
-        seen = client.barrier("step", 4)
+        seen = client.barrier("step", parties=4)
         await asyncio.to_thread(until, lambda: seen.n_waiting == 2, "two wait")
 
         first.cancel()

@@ -1,4 +1,4 @@
-"""The cache over real connections, on every server, blocking and asyncio.
+"""The cache over real connections, on every server.
 
 `client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
 starts a thread and returns a function that waits for its result.
@@ -20,18 +20,20 @@ def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> No
     with client.cache("app/", prefix=True, timeout=PATIENCE) as cache:
         changes = cache.changes()
 
-        last = 0
+        last_revision = 0
         for number in range(20):
-            last = other.txn().put("app/a", str(number)).put("app/b", str(number)).commit().header.revision
+            last_revision = other.txn().put("app/a", str(number)).put("app/b", str(number)).commit().header.revision
             other.put("elsewhere", str(number))
 
         # The last write is outside the cached range, and the cache still reaches its revision.
-        seen = cache.wait_for(other.put("elsewhere", "x").revision, timeout=PATIENCE)
+        outside = other.put("elsewhere", "x")
+        seen = cache.wait_for(outside.revision, timeout=PATIENCE)
         assert {key: item.text for key, item in seen.items()} == {b"app/a": "19", b"app/b": "19"}
-        assert seen.revision > last
+        assert seen.revision > last_revision
 
+        # Read changes until both keys have been reported at the last transaction's revision.
         revisions: dict[bytes, int] = {}
-        while revisions != {b"app/a": last, b"app/b": last}:
+        while revisions != {b"app/a": last_revision, b"app/b": last_revision}:
             change = next(changes)
             assert change.after is not None
             revisions[change.key] = change.after.mod_revision

@@ -104,9 +104,13 @@ def test_many_fields_and_a_bounded_history(client: coord.Client) -> None:
 
     # The oldest entry that is left is that of turn 1, in which f249 was 249 + 1.
     oldest = config.history()[0].revision
-    assert config.rollback(oldest).new["f249"] == 250
+    restored = config.rollback(oldest)
+    assert restored.new["f249"] == 250
+
+    # The rollback is an entry too, and the store still has only three.
     assert len(client.range("coord/config/", prefix=True, keys_only=True).items) == 3
 
+    # Resetting a field to its default deletes its key.
     config.update(dict.fromkeys(many, coord.DEFAULT))
     assert client.range("/app/", prefix=True).items == ()
 
@@ -121,32 +125,32 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
             first = config.update({"level": 1})
 
             server.restart()
-            assert config.current == Settings(1)
-            assert config.update({"level": 2}).new == Settings(2)
+            assert config.current == Settings(level=1)
+            assert config.update({"level": 2}).new == Settings(level=2)
             until(lambda: json.loads(cache.read_text())["state"] == {"level": "2"}, "it is saved")
 
-            # The watch cannot resume after this compaction, so the configuration is read again.
+            # The watch breaks again, and the history is compacted, possibly before the watch has resumed.
             server.stop()
             server.start()
             newest = other.put("elsewhere", "x").revision
             other.compact(newest)
             other.config("/app/", Settings).update({"level": 3})
-            until(lambda: config.current == Settings(3), "it is read anew")
-            assert config.rollback(first.revision).new == Settings(1), "the history outlives a compaction"
+            until(lambda: config.current == Settings(level=3), "the change has arrived")
+            assert config.rollback(first.revision).new == Settings(level=1), "the history outlives a compaction"
             until(lambda: json.loads(cache.read_text())["state"] == {"level": "1"}, "it is saved")
         server.stop()
 
     # A new process starts from the cache file while the server is down.
     with coord.connect(server.endpoint, timeout=1.0) as client:
         with client.config("/app/", Settings, cache_file=cache) as config:
-            assert config.current == Settings(1)
+            assert config.current == Settings(level=1)
             assert config.stale is True
             with pytest.raises((coord.CallTimeout, coord.Unavailable)):
                 config.update({"level": 4})
 
             server.start()
             until(lambda: not config.stale, "a server has answered")
-            assert config.update({"level": 5}, timeout=PATIENCE).new == Settings(5)
+            assert config.update({"level": 5}, timeout=PATIENCE).new == Settings(level=5)
         with pytest.raises(coord.ClosedError):
             _ = config.current
 
@@ -169,11 +173,13 @@ def test_values_survive_a_server_that_comes_back_empty(fresh_server: Callable[..
         server.lose_data()
         server.start()
 
+        # An instance that the view keeps from before the loss has the revision 0.
         until(lambda: config.kept and view.instances[0].revision == 0, "the loss is noticed")
-        assert config.current == Settings(1, 2)
+        assert config.current == Settings(level=1, twin=2)
         assert view.pick().address == "a:1"
         until(lambda: any(finding.check == "config" for finding in client.doctor()), "doctor reports it")
-        assert "lost level, twin" in config.check({"level": None})[-1]
+        warnings = config.check({"level": None})
+        assert "lost level, twin" in warnings[-1]
 
         config.update_stored(config.kept)
         assert config.error is None
@@ -185,19 +191,19 @@ def test_another_process_publishes_the_schema_again(client: coord.Client, other:
     configuration, the second must publish the schema on its own lease.
     """
 
-    def leases() -> list[int]:
+    def schema_leases() -> list[int]:
         return [item.lease for item in other.range("coord/config-schemas/", prefix=True).items]
 
     with client.config("/app/", Settings) as first:
-        until(leases, "the schema is published")
-        (lease,) = leases()
+        until(schema_leases, "the schema is published")
+        (lease,) = schema_leases()
 
         with other.config("/app/", Settings) as second:
             until(lambda: len(second.status().processes) == 2, "both have reported")
-            assert leases() == [lease]
+            assert schema_leases() == [lease]
 
             first.close()
-            until(lambda: leases() not in ([], [lease]), "the schema is published again")
+            until(lambda: schema_leases() not in ([], [lease]), "the schema is published again")
 
 
 def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:

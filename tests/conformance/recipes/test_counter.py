@@ -32,7 +32,8 @@ def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Clie
     assert sorted(values) == list(range(1, 81))
 
     stock = other.counter("stock", minimum=0)
-    assert stock.subtract(79) == 1
+    left = stock.subtract(79)
+    assert left == 1
     with pytest.raises(OutOfBounds):
         stock.subtract(2)
 

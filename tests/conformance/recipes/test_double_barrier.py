@@ -26,7 +26,7 @@ def test_parties_enter_and_leave_together(client: coord.Client, other: coord.Cli
     def work(party: coord.Client) -> None:
         for turn in range(2):
             record(f"comes {turn}")
-            with party.double_barrier("round", 3, timeout=PATIENCE):
+            with party.double_barrier("round", parties=3, timeout=PATIENCE):
                 record(f"in {turn}")
                 record(f"leaves {turn}")
             record(f"out {turn}")
@@ -48,14 +48,15 @@ def test_a_dead_party_does_not_block_leaving(client: coord.Client, other: coord.
     """Two parties enter, and only one asks to leave, so it waits for the other. Revoking the other's lease stands for
     its death, and must let the first one go.
     """
-    dead = other.double_barrier("round", 2, ttl=3, timeout=PATIENCE)
+    dead = other.double_barrier("round", parties=2, ttl=3, timeout=PATIENCE)
     entering = in_thread(dead.enter)
-    member = client.double_barrier("round", 2, timeout=PATIENCE)
+    member = client.double_barrier("round", parties=2, timeout=PATIENCE)
     member.enter()
     entering()
 
     leaving = in_thread(member.leave)
-    until(lambda: len(stored(client)) == 1, "one has left")
+    until(lambda: len(stored(client)) == 1, "only the key of the other party remains")
 
-    client.lease.revoke(stored(client)[0].lease)
+    key_of_the_dead = stored(client)[0]
+    client.lease.revoke(key_of_the_dead.lease)
     leaving()

@@ -58,7 +58,9 @@ def cancel_delayed(mail: coord.Queue, job_id: str) -> None:
 
 def cancel_running(mail: coord.Queue, job_id: str) -> None:
     job = mail.take()
-    assert [mail.discard(job_id), mail.cancel(job_id), mail.cancel(job_id)] == [False, True, False]
+    assert mail.discard(job_id) is False, "a running job cannot be discarded"
+    assert mail.cancel(job_id) is True
+    assert mail.cancel(job_id) is False, "it is already cancelled"
     with pytest.raises(JobLost):
         job.put("result", ttl=60)
     job.release()
@@ -111,6 +113,7 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_cl
         retry_until_response(lambda: outcome(api, api_client, job_id, timeout=0))
 
     def end_once_awaited() -> None:
+        # `_inboxes` has an entry for each of the client's open watches.
         until(lambda: api_client._backend._hub._inboxes, "the job is watched")
         end(mail, job_id)
 
@@ -118,9 +121,13 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_cl
     early = outcome(api, api_client, job_id, timeout=PATIENCE)
     join_thread()
 
-    # The job has ended, so its unique key is free again. A waiter that comes only now gets the same outcome.
-    assert mail.put("x", unique_key="only") != job_id
-    assert early == outcome(api, api_client, job_id, timeout=0) == expected
+    # The job has ended, so its unique key is free again.
+    next_id = mail.put("x", unique_key="only")
+    assert next_id != job_id
+
+    late = outcome(api, api_client, job_id, timeout=0)
+    assert early == expected
+    assert late == expected
 
 
 def test_a_result_outlives_its_job_and_its_client(client: coord.Client, api: Api, api_client: Any) -> None:

@@ -21,11 +21,11 @@ def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> Non
     """Three threads count a latch of 12 down three times each, and get the remaining counts 11 to 3, each once. It
     opens only after three more.
     """
-    waiting = in_thread(lambda: other.latch("ready", 12).wait(timeout=PATIENCE))
+    waiting = in_thread(lambda: other.latch("ready", count=12).wait(timeout=PATIENCE))
     remaining: list[int] = []
 
     def work(worker: coord.Client) -> None:
-        latch = worker.latch("ready", 12)
+        latch = worker.latch("ready", count=12)
         remaining.extend(latch.count_down() for _ in range(3))
 
     joins = [in_thread(partial(work, worker)) for worker in (client, other, client)]
@@ -35,9 +35,9 @@ def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> Non
 
     # Nine of the twelve counts are done.
     with pytest.raises(WaitTimeout):
-        client.latch("ready", 12).wait(timeout=0.2)
+        client.latch("ready", count=12).wait(timeout=0.2)
 
-    assert client.latch("ready", 12).count_down(3) == 0
+    assert client.latch("ready", count=12).count_down(3) == 0
     waiting()
 
     expected_keys = [b"coord/latches/ready/count", b"coord/latches/ready/done"]

@@ -1,4 +1,4 @@
-"""Mutual exclusion between threads, tasks, clients and etcdctl over real connections, on every server.
+"""Mutual exclusion between threads, clients and etcdctl over real connections, on every server.
 
 `client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
 starts a thread and returns a function that waits for its result.
@@ -114,8 +114,8 @@ def test_we_wait_for_etcdctl(
 def test_waiters_stay_behind_a_lock_that_is_handed_over(
     client: coord.Client, other: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]]
 ) -> None:
-    """The holder detaches the lock, and another client adopts it and writes "done". Two waiters join before, between
-    and after these steps. Any that entered before the adopter's release would read no value.
+    """The holder detaches the lock, and another client adopts it and writes "done". Two waiters join before the detach,
+    two after it, and two after the adoption. Any that entered before the write would read no value.
     """
     lock = other.lock("stock", timeout=PATIENCE)
     joins = []
@@ -125,7 +125,7 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
             found = other.get("state")
             return found.text if found else ""
 
-    def arrive() -> None:
+    def add_two_waiters() -> None:
         """Add two waiters that read the state: a thread, and etcdctl."""
         waiting = len(lock.contenders())
         joins.append(in_thread(read))
@@ -141,13 +141,13 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
 
     with ExitStack() as stack:
         first = client.lock("stock").acquire()
-        arrive()
+        add_two_waiters()
 
         token = first.detach(ttl=60)
-        arrive()
+        add_two_waiters()
 
         with other.adopt(token) as held:
-            arrive()
+            add_two_waiters()
             assert held.fence == first.fence
             held.put("state", "done")
 
@@ -158,10 +158,13 @@ def test_waiters_stay_behind_a_lock_that_is_handed_over(
 def test_a_lock_that_was_handed_over_blocks_its_first_waiter(
     client: coord.Client, other: coord.Client, adopted: bool
 ) -> None:
-    """A detached lock stays held, both before and after another client adopts its token."""
+    """A detached lock stays held, both before and after another client adopts it with the token from `detach`."""
     token = client.lock("stock").acquire().detach(ttl=60)
     held = other.adopt(token).acquire() if adopted else None
 
     assert client.lock("stock").acquire(blocking=False) is False
-    assert (held or other.adopt(token).acquire()).release()
+
+    # Adopt the lock now, unless that was done above, in order to release it.
+    adopter = held or other.adopt(token).acquire()
+    assert adopter.release()
     until(lambda: not client.lock("stock").contenders(), "all keys are deleted")

@@ -33,10 +33,10 @@ def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Cl
         in_thread(lambda: lock_both(client, "shop/a", "shop/b")),
         in_thread(lambda: lock_both(other, "shop/b", "shop/a")),
     ]
-    (cycle,) = until(lambda: client.lock_graph("shop/").cycles(), "the circle is seen")
+    (cycle,) = until(lambda: client.lock_graph("shop/").cycles(), "the cycle is seen")
 
     assert [wait.waiter.owner.task for wait in cycle] == ["from shop/a", "from shop/b"]
     assert [wait.name for wait in cycle] == ["shop/b", "shop/a"]
 
     assert "gave up" in [join() for join in joins]
-    until(lambda: not client.lock_graph("shop/").locks, "all is given back, after a change of leader by the keeper")
+    until(lambda: not client.lock_graph("shop/").locks, "all locks are released")

@@ -1,4 +1,4 @@
-"""Parties and monitors over real connections, on every server, blocking and asyncio.
+"""Parties and monitors over real connections, on every server.
 
 `client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
 starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
@@ -35,7 +35,7 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
     """A monitor must tell a member that leaves (LEFT) from one whose lease ends (VANISHED)."""
     party = client.party("workers")
     events = other.monitor("workers").changes()
-    waiting = in_thread(lambda: other.party("workers").wait(2, timeout=PATIENCE))
+    waiting = in_thread(lambda: other.party("workers").wait(count=2, timeout=PATIENCE))
 
     with party.join({"role": "x"}, ttl=TTL, id="a") as membership, other.party("workers") as view:
         assert [(member.id, member.metadata) for member in view.members] == [("a", {"role": "x"})]

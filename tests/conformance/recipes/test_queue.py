@@ -33,7 +33,7 @@ def test_jobs_are_delivered_by_priority_then_in_order(client: coord.Client, othe
     producer.put("later", priority=255, delay=0.3)
     producer.put("urgent", priority=0)
 
-    # The urgent job is returned, and stays first.
+    # The urgent job is taken and given back, and stays first.
     consumer.take().nack(delay=0)
     for expected in ("urgent", *range(40), "later"):
         with consumer.take(timeout=PATIENCE) as job:

@@ -20,7 +20,7 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
     began = time.monotonic()
 
     def work(caller: coord.Client) -> None:
-        calls = caller.rate_limit("calls", 40, burst=4)
+        calls = caller.rate_limit("calls", rate=40, burst=4)
         for _ in range(6):
             calls.acquire(timeout=PATIENCE)
 
@@ -32,9 +32,9 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
     assert time.monotonic() - began >= 14 / 40
 
     # The two tokens of another limit are shared between the clients too.
-    mails = other.rate_limit("mails", 2, per="1h")
+    mails = other.rate_limit("mails", rate=2, per="1h")
     assert mails.try_acquire() is True
-    assert client.rate_limit("mails", 2, per="1h").try_acquire() is True
+    assert client.rate_limit("mails", rate=2, per="1h").try_acquire() is True
     assert mails.try_acquire() is False
 
     with pytest.raises(coord.WaitTimeout) as caught:

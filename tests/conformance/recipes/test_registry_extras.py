@@ -1,4 +1,4 @@
-"""Health checks, Go's layout, and views that start without a server, on every server.
+"""Views during an outage, and the output of `coord services`, on every server.
 
 `client` is connected to a shared server, in a namespace of the test's own.
 """
@@ -26,7 +26,7 @@ def addresses(found: tuple[Instance, ...]) -> list[str]:
     return [instance.address for instance in found]
 
 
-# --- the file of the last good state
+# --- an outage
 
 
 def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., ServerProcess]) -> None:
@@ -42,17 +42,17 @@ def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., Se
             client.cache("rates/", prefix=True) as cache,
         ):
             views = (view, config, cache)
-            assert not any(copy.stale for copy in views)
+            assert not any(opened.stale for opened in views)
 
             server.kill()
-            until(lambda: all(copy.stale for copy in views), "they are stale")
+            until(lambda: all(opened.stale for opened in views), "they are stale")
             assert not client.health.ok
             assert 0 < view.age < STALE_SECONDS, "the outage must be noticed before the view reaches its maximum age"
             assert addresses(view.instances) == ["a:1"], "what was seen last is still there"
             until(lambda: coord.ConnectionState.LOST in states, "the lease of the registration is lost")
 
             server.start()
-            until(lambda: not any(copy.stale for copy in views), "they are up to date again")
+            until(lambda: not any(opened.stale for opened in views), "they are up to date again")
             assert client.health.ok
 
     assert states[0] is coord.ConnectionState.CONNECTED

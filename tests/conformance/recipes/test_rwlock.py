@@ -1,4 +1,7 @@
-"""The read/write lock over real connections, on every server, blocking and asyncio."""
+"""The read/write lock over real connections, on every server.
+
+`client` and `other` are two clients in a namespace of the test's own, and stand for two processes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The semaphore over real connections, on every server, blocking and asyncio.
+"""The semaphore over real connections, on every server.
 
 `client` and `other` are two clients in a namespace of the test's own, and stand for two processes. `in_thread(work)`
 starts a thread and returns a function that waits for its result. `stored(client)` lists the keys in the namespace,
@@ -54,7 +54,7 @@ def test_one_release_admits_several_waiters(client: coord.Client, other: coord.C
     for limit in (3, 30):  # waiters watch single keys, or the whole queue
         held = client.semaphore("pool", limit, weight=limit).acquire()
         waiting = [in_thread(other.semaphore("pool", limit, timeout=PATIENCE).acquire) for _ in range(3)]
-        until(lambda: len(client.semaphore("pool", 1).contenders()) == 4, "all are waiting")
+        until(lambda: len(client.semaphore("pool", 1).contenders()) == 4, "one holds and three wait")
 
         held.release()
         for permit in [join() for join in waiting]:

@@ -4,7 +4,8 @@
 namespace, except those that name processes.
 
 `time_out_after(monkeypatch, action)` replaces the waiter's watch: it calls `action` and then times out without an
-event. CONFLICTS has pairs of a holder and a waiter that exclude each other.
+event, so no test waits for its timeout of 60 seconds. CONFLICTS has pairs of a holder and a waiter that exclude each
+other.
 """
 
 from __future__ import annotations
@@ -90,8 +91,13 @@ def test_recipes_with_further_requests_get_no_further_time(
     """These recipes may need more requests once they are first, and their time is up. Unlike a plain lock, they time
     out although the holder has just released.
     """
-    options = {} if recipe == "locks" else {"on_conflict": "wait"}
-    holder, waiter = (getattr(client, recipe)("a", timeout=60, **options) for _ in range(2))
+    makers: dict[str, Callable[[], Any]] = {
+        "once": lambda: client.once("a", timeout=60, on_conflict="wait"),
+        "unique": lambda: client.unique("a", timeout=60, on_conflict="wait"),
+        "locks": lambda: client.locks("a", timeout=60),
+    }
+    holder = makers[recipe]()
+    waiter = makers[recipe]()
 
     with ExitStack() as held:
         held.enter_context(holder)
