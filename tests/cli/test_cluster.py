@@ -146,7 +146,8 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
     assert added["backup-dir"] == "/secret"
     assert added["enable-grpc-gateway"] is True
     assert added.get("wal-dir") == wal
-    assert added["peer-transport-security"]["skip-client-san-verification"] is added["socket-options"]["reuse-port"]
+    assert added["peer-transport-security"]["skip-client-san-verification"] is True
+    assert added["socket-options"]["reuse-port"] is True
     assert [added[key] for key in ("client-crl-file", "peer-crl-file", "auth-token")] == [
         f"{directory}/lists/users.crl",
         f"{directory}/members.crl",
@@ -159,8 +160,10 @@ def test_an_added_member_gets_what_all_others_share(capsys, host, directory, wal
     # The output names the settings, but never their values.
     assert all(key in out for key in shared)
     assert all(key in err and key not in added for key in (*not_inherited, "backup-keep"))
-    assert err.rstrip().endswith(": peer-crl-file")
     assert "secret" not in out + err
+
+    # The last warning is about the setting whose file was not copied.
+    assert err.rstrip().endswith(": peer-crl-file")
 
 
 def test_the_only_survivor_does_not_pass_on_its_identity(capsys):
@@ -372,7 +375,8 @@ def test_a_change_of_members_upgrades_old_files_and_keeps_added_settings(capsys,
 def test_the_last_member_cannot_be_removed(capsys):
     run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
     remove = ("--command-timeout=0.05", "cluster", "remove-member", "--yes", "prod")
-    assert [run_cli(capsys, *remove, name).code for name in "abc"] == [0, 0, 2]
+    codes = [run_cli(capsys, *remove, name).code for name in "abc"]
+    assert codes == [0, 0, 2]
     assert_all_files_list("c")
 
 

@@ -55,10 +55,12 @@ def test_invalid_values_exit_with_2(capsys, words):
 
 
 def test_help_describes_each_command_in_a_complete_sentence(capsys):
-    """click cuts a long summary off with "...", which must not happen. Every command must be listed."""
+    """click cuts a long summary off with "...", which must not happen. Every top-level command must be listed."""
     code, out, _ = run_cli(capsys, "--help")
     assert code == 0
     assert "..." not in out.partition("Coordination:")[2]
+
+    # A path is a command's words, such as ("coord", "queue", "put").
     for path in walk():
         assert len(path) == 1 or f"\n  {path[1]} " in out
 

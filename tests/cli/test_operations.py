@@ -75,10 +75,13 @@ def test_drain(cli, client):
 
         assert "up,drained" in cli("services").out
         assert "update" in cli("drain", "list").out
+
+        # The first two words are the table's header.
         assert cli("list").out.split()[2:] == ["service", "orders"]
 
         # The second removal fails, because the drain is already gone.
-        assert [cli("drain", "remove", "orders", "a:1").code for _ in range(2)] == [0, 1]
+        assert cli("drain", "remove", "orders", "a:1").code == 0
+        assert cli("drain", "remove", "orders", "a:1").code == 1
 
 
 def test_drain_says_that_it_does_not_apply_to_other_layouts(cli, client):
@@ -126,8 +129,10 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
         text in shown for text in (r"payload: [/bold]\x1b[2J", f"(pid {os.getpid()})", 'raise ValueError("boom")')
     )
 
+    # An unknown job or queue is an error.
     assert cli("queue", "show", "mail", "other").code == 1
-    assert cli("queue", "retry", "mail", "other").code == cli("queue", "pause", "misspelled").code == 1
+    assert cli("queue", "retry", "mail", "other").code == 1
+    assert cli("queue", "pause", "misspelled").code == 1
 
     result = cli("queue", "retry", "mail", "--all")
     assert result.code == 0
@@ -143,6 +148,8 @@ def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
 
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     assert cli("queue", "purge", "mail").code == 1  # the answer is "n"
+
+    # After the six words of the header, the queue is listed as paused, with its one ready job.
     assert cli("queue", "list").out.split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
 
     result = cli("queue", "purge", "mail", "--yes")
@@ -210,7 +217,8 @@ def test_jobs(cli, client):
     client.every("0 3 1 1 *", name="report").start(lambda: None)
     until(lambda: client.periodic_job("report").status().schedule, "the job has a leader")
 
-    assert [cli("jobs", verb, "report").code for verb in ("pause", "run")] == [0, 0]
+    assert cli("jobs", "pause", "report").code == 0
+    assert cli("jobs", "run", "report").code == 0
     until(lambda: "done" in cli("jobs", "history", "report").out, "it has run")
 
     (job,) = json.loads(cli("jobs", "list", "-w", "json").out)["jobs"]
@@ -376,7 +384,8 @@ def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypa
             self.end_headers()
 
     def check(password):
-        function = health_check(f"https://ann:{password}@127.0.0.1:{server.server_port}/é?a=%2F", None, None, PATIENCE)
+        url = f"https://ann:{password}@127.0.0.1:{server.server_port}/é?a=%2F"
+        function = health_check(http=url, tcp=None, command=None, timeout=PATIENCE)
         assert function is not None
         function()
 
@@ -396,7 +405,7 @@ def test_an_http_check_logs_in_over_tls_and_goes_nowhere_else(tmp_path, monkeypa
         monkeypatch.setenv("SSL_CERT_FILE", cert)
         check("p%40ss")
 
-        # No error may show the password.
+        # No error may show the password. The first is wrong, and the slash in the second makes the URL malformed.
         for password, kind in (("hunter2", CheckFailed), ("hunter2/", click.BadParameter)):
             with pytest.raises(kind) as caught:
                 check(password)

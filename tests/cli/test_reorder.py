@@ -1,4 +1,7 @@
-"""Global options can appear anywhere on the command line, except after the command that `coord lock` runs."""
+"""Global options can appear anywhere on the command line, except after the command that `coord lock` runs.
+
+The last test is about the text that the command prints for an error.
+"""
 
 from __future__ import annotations
 

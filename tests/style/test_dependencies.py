@@ -45,10 +45,12 @@ def test_floors_are_those_of_the_project():
     """The page gives the lowest version of each required dependency in the cell after its name. It must equal the `>=`
     bound in pyproject.toml.
     """
-    wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    wanted = [
-        requirement for requirement in wanted if "python_version" not in requirement
-    ]  # higher floors for newer Pythons
+    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+
+    # A requirement with a Python version only raises the floor for newer Pythons.
+    wanted = [requirement for requirement in required if "python_version" not in requirement]
+
+    # "name>=1.2" becomes {"name": "1.2"}.
     floors = {
         match[1].lower(): match[2] for requirement in wanted if (match := re.match(r"([\w-]+)>=([\d.]+)", requirement))
     }

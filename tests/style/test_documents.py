@@ -38,6 +38,7 @@ def test_page_on_compatibility_is_complete() -> None:
 
 def test_all_flags_of_the_proxies_are_documented() -> None:
     """Each flag of `grpc-proxy` has a table row with its name and its default."""
+    # A row begins like this: | `--name` | `default` |
     documented = re.findall(r"^\| `--([\w-]+)` \| `?([^`|]*)", text("docs/operations/proxies.md"), re.M)
     assert {(name, default) for name, _, default, _ in PROXY_FLAGS["grpc-proxy"]} <= set(documented)
 
@@ -46,7 +47,10 @@ def test_all_environment_variables_are_documented() -> None:
     """The variables that the source reads, or names with one of our prefixes, are exactly those on the
     reference page.
     """
-    accessed = r"""(?:os\.environ(?:\.\w+\(|\[)|getenv\(|envvar=)"(\w+)"|"((?:COORD|ETCDCTL|ETCD_LOCK)_[A-Z_]+)\""""
+    read = r'(?:os\.environ(?:\.\w+\(|\[)|getenv\(|envvar=)"(\w+)"'  # such as os.environ.get("HOME")
+    named = r'"((?:COORD|ETCDCTL|ETCD_LOCK)_[A-Z_]+)"'  # such as "COORD_ENDPOINTS"
+    accessed = f"{read}|{named}"
+
     files = [path for folder in ("coord", "recipes", "integrations") for path in (ROOT / folder).rglob("*.py")]
     used = {"".join(match) for path in files for match in re.findall(accessed, path.read_text(encoding="utf-8"))}
     documented = set(re.findall(r"`([A-Z][A-Z_]+|container)`", text("docs/reference/environment.md")))
@@ -82,6 +86,7 @@ def test_links_work(path: Path) -> None:
 
 
 def test_all_pages_are_in_the_navigation() -> None:
+    # An entry is "- Title: page.md" or "- page.md".
     listed = re.findall(r"^ +- (?:.+: )?(\S+\.md)$", text("mkdocs.yml"), re.M)
     assert sorted(listed) == sorted(path.relative_to(ROOT / "docs").as_posix() for path in PAGES)
 
@@ -101,7 +106,9 @@ def test_no_example_stores_data_below_the_name_of_a_lock() -> None:
     examples += [path.read_text(encoding="utf-8") for path in (ROOT / "recipes").rglob("*.py")]
 
     for example in examples:
-        for program in programs_in(example) + re.findall(r"^ +>>> .*?\n\n", example, re.S | re.M):
+        doctests = re.findall(r"^ +>>> .*?\n\n", example, re.S | re.M)
+        for program in programs_in(example) + doctests:
+            # For example, lock("stock") together with put("stock/apples", ...) is an offence.
             names = re.findall(r"\b(?:lock|rlock|locks|election)\(\"([^\"]+)\"", program)
             keys = re.findall(r"\bput\(\"([^\"]+)\"", program)
             assert not [key for key in keys for name in names if key.startswith(f"{name}/")], program

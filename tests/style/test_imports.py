@@ -74,7 +74,8 @@ def test_a_lock_loads_no_other_recipe():
     share.
     """
     loaded = loaded_by("import coord\nwith coord.connect('http://127.0.0.1:1') as client: coord.lock, client.lock('x')")
-    families = {name.split(".")[3] for name in loaded if name.startswith("coord.recipes._blocking.")}
+    package = "coord.recipes._blocking."
+    families = {name.removeprefix(package).split(".")[0] for name in loaded if name.startswith(package)}
     assert families == {"_base", "_methods", "locks"}
     assert not loaded & {"tenacity", "pydantic"}
 
@@ -106,7 +107,7 @@ def test_import_prints_nothing():
 
 @pytest.mark.slow
 def test_no_dead_test_helper():
-    """Every helper module in tests is imported by some test module."""
+    """Every helper module in tests is imported by some other file."""
     wanted = {name for source in python_files() for _, name in imported(source)}
     wanted |= {name.rpartition(".")[0] for name in wanted}
 
