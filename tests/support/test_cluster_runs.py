@@ -64,7 +64,7 @@ def test_unknown_outcomes_of_recipes_are_not_excused() -> None:
     failure.
     """
     backend: Any = BrokenBackend(OutcomeUnknown("?"))
-    error = raised(Retrier(backend, 0.0).resolve(Txn()))
+    error = raised(Retrier(backend, deadline=0.0).resolve(Txn()))
     assert not is_own_write(error)
     assert not is_own_write(ExceptionGroup("tasks", [error, raised(backend.txn())]))
 
@@ -94,9 +94,7 @@ def test_runs_with_too_few_failures_are_rejected() -> None:
 
 
 def test_modules_are_selected_by_their_imports() -> None:
-    """Only modules that import the top-level package, as users do, run on the failing cluster. The other two use
-    internals.
-    """
+    """Only modules with the line `import coord` run on the failing cluster. The other two here lack it."""
     folder = ROOT / "tests/conformance"
     assert is_about_recipes(folder / "recipes/test_lock.py")
     assert not is_about_recipes(folder / "protocol/test_kv_put.py")

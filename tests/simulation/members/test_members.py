@@ -70,7 +70,8 @@ def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
         _, report = run_one(seed, defect=name, fault=fault)
         if re.search(DEFECTS[name].symptom, report):
             assert f"--seed {seed}" in report
-            assert not run_one(seed, fault=fault)[1], "the schedule also fails without the defect"
+            _, report_without_defect = run_one(seed, fault=fault)
+            assert not report_without_defect, "the schedule also fails without the defect"
             gc.collect()  # while the warning filter applies
             return
     pytest.fail("no schedule found the defect")

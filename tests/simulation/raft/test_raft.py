@@ -36,18 +36,19 @@ def test_members_that_missed_a_membership_change_catch_up() -> None:
     """With `routed`, members filter their messages to and from non-members as the server does. One that missed a change
     has an outdated member list, and that filter must not keep the cluster from recovering in any of 30 schedules.
     """
-    for position in range(30):
-        raft_mutants.seed(0, routed=True)(position).run()
+    build = raft_mutants.seed(first=0, routed=True)
+    for seed in range(30):
+        build(seed).run()
 
 
 def test_a_candidate_learns_of_a_higher_term_from_its_voters() -> None:
     """In this schedule, a removed member raises a voter's term faster than the only possible leader raises its own."""
-    Simulation(487).run()
+    Simulation(seed=487).run()
 
 
 def test_a_seed_is_one_schedule() -> None:
-    first = Simulation(7)
-    second = Simulation(7)
+    first = Simulation(seed=7)
+    second = Simulation(seed=7)
 
     first.run()
     second.run()

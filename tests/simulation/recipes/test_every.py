@@ -19,15 +19,15 @@ def test_sampled_schedules_keep_every_promise() -> None:
     """400 seeds run with random faults. The lower bound shows that they did not pass merely because the job
     never ran.
     """
-    totals = proof.sampled(build, 400)
+    totals = proof.sampled(build, seeds=400)
     assert totals.entered > 3_000, "too few runs started"
 
 
 def test_every_slot_is_run_when_nothing_goes_wrong() -> None:
     """With no faults and exact clocks, the due times of successive runs are exactly one period apart."""
-    none = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
+    no_faults = Faults(break_off=0, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0)
     for seed in range(30):
-        scenario = EveryScenario(RandomChoices(seed), Shape(skews=(0.0, 0.0)), faults=none)
+        scenario = EveryScenario(RandomChoices(seed), Shape(skews=(0.0, 0.0)), faults=no_faults)
         scenario.run()
 
         ran = sorted(scenario._ran)
@@ -39,22 +39,22 @@ def test_requests() -> None:
     """One process runs the job without faults, and the server's transactions and reads are counted."""
     scenario = EveryScenario(FirstChoices(), Shape(skews=(0.0,), keep=3))
     transactions: list[Txn] = []
-    original = scenario.world.server.txn
+    original_txn = scenario.world.server.txn
 
-    def txn(request: Txn) -> object:
+    def counted_txn(request: Txn) -> object:
         transactions.append(request)
-        return original(request)
+        return original_txn(request)
 
-    scenario.world.server.txn = txn  # type: ignore[method-assign, assignment]  # only counts
+    scenario.world.server.txn = counted_txn  # type: ignore[method-assign, assignment]  # only counts
 
     reads: list[object] = []
-    read = scenario.world.server.range
+    original_range = scenario.world.server.range
 
-    def count(request: Get) -> object:
+    def counted_range(request: Get) -> object:
         reads.append(request)
-        return read(request)
+        return original_range(request)
 
-    scenario.world.server.range = count  # type: ignore[method-assign, assignment]  # only counts
+    scenario.world.server.range = counted_range  # type: ignore[method-assign, assignment]  # only counts
 
     scenario.run()
 

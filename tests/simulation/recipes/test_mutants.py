@@ -23,5 +23,7 @@ def test_the_bug_is_found(mutant: proof.Mutant) -> None:
 
 
 def test_without_the_bug_the_same_runs_are_clean(mutant: proof.Mutant) -> None:
-    """The mutant's scenario must pass on the real code, or its failure would say nothing about the bug."""
+    """The first seeds of the mutant's scenario must pass on the real code, or its failure would say nothing about the
+    bug.
+    """
     proof.is_clean(mutant, seeds=30 if mutant in queue.MUTANTS else 10)

@@ -10,7 +10,7 @@ from tests.simulation.recipes.scenarios.rwlock import RWLockScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults
 
-NO_FAULTS = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
+NO_FAULTS = Faults(break_off=0, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0)
 
 
 def requests_of(scenario: RWLockScenario) -> int:
@@ -46,14 +46,15 @@ def test_a_writer_behind_many_readers_needs_few_reads() -> None:
     """The writer waits for the latest of 16 readers, so those that leave earlier cost nothing. Only schedules in which
     it queued behind all of them count, and there it must read the queue fewer than five times on average.
     """
-    looks = []
+    # Two grants, a creation and a release for each of the 17 contenders, and the writer's write.
+    other_requests = 2 + 17 * 2 + 1
+
+    read_counts = []
     for seed in range(300):
         scenario = RWLockScenario(RandomChoices(seed), Shape(programs=("r" * 16, "w"), hold=1.0), faults=NO_FAULTS)
-        # Two grants, a creation and a release each, and the writer's write. The rest are reads.
-        extra = requests_of(scenario) - 2 - 17 * 2 - 1
+        reads = requests_of(scenario) - other_requests
         if scenario.wrote == [max(scenario.entered)]:  # every reader came before it
-            looks.append(extra)
+            read_counts.append(reads)
 
-    print(sorted(looks))
-    assert len(looks) >= 10
-    assert sum(looks) / len(looks) < 5
+    assert len(read_counts) >= 10
+    assert sum(read_counts) / len(read_counts) < 5, sorted(read_counts)

@@ -14,12 +14,15 @@ def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
     anomalies = set()
     for seed in range(200):
         # Even seeds try for write skew, and odd seeds for a lost update.
-        movers, guards = (((), 2), ((1, 1), 0))[seed % 2]
-        shape = Shape(movers=movers, guards=guards, isolation="read_committed", think=0.3)
+        if seed % 2 == 0:
+            shape = Shape(movers=(), guards=2, isolation="read_committed", think=0.3)
+        else:
+            shape = Shape(movers=(1, 1), guards=0, isolation="read_committed", think=0.3)
+
         try:
             StmScenario(RandomChoices(seed), shape).run()
         except Violation as violation:
-            # Keep the message without its numbers.
+            # Cut off the numbers, as in "the accounts add up to 29" or "a transaction reads {...}".
             anomalies.add(str(violation).split(" to ")[0].split(" {")[0])
 
     assert "write skew: one duty must remain, but both were deleted" in anomalies
