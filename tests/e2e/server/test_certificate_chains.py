@@ -109,7 +109,8 @@ def listening(server_kind: str, chains: Chains) -> Iterator[ServerProcess]:
 @pytest.mark.parametrize("side", ["client", "peer"])
 def test_listeners(listening: ServerProcess, chains: Chains, side: str) -> None:
     """Connect with each chain. Exactly the acceptable ones get a response, and coord logs why it rejects the others."""
-    port = listening.ports[1 if side == "peer" else 0].number
+    client_port, peer_port = listening.ports
+    port = peer_port.number if side == "peer" else client_port.number
     expected = chains.accepted(listening.kind, "c")
 
     # Only the peer port restricts the common name.
@@ -147,16 +148,16 @@ def test_resuming_a_session_does_not_hide_a_revoked_ca(listening: ServerProcess,
 
     A resumed handshake does not send the chain again, so a server could miss that the issuer is revoked.
     """
-    context = chains.rows["the intermediate CA is revoked"].cert.context(ssl.PROTOCOL_TLS_CLIENT)
+    revoked = chains.rows["the intermediate CA is revoked"].cert.context(ssl.PROTOCOL_TLS_CLIENT)
     good = chains.good.context(ssl.PROTOCOL_TLS_CLIENT)
 
-    for presented, served in ((context, False), (good, True)):
+    for presented, served in ((revoked, False), (good, True)):
         presented.maximum_version = ssl.TLSVersion.TLSv1_2  # sessions are ready after the handshake
         sessions: list[ssl.SSLSession | None] = [None]
-        assert [is_served(listening.ports[0].number, presented, sessions=sessions) for _ in range(2)] == [
-            served,
-            served,
-        ]
+        first = is_served(listening.ports[0].number, presented, sessions=sessions)
+        resumed = is_served(listening.ports[0].number, presented, sessions=sessions)
+        assert first == served
+        assert resumed == served
 
 
 def test_the_last_common_name_is_the_user(server_kind: str, chains: Chains) -> None:

@@ -89,7 +89,8 @@ def test_a_member_is_replaced() -> None:
         Client(endpoints(cluster), timeout=20) as client,
         ServerProcess("bundled", flags=FAST) as new,
     ):
-        added = retry_until_accepted(lambda: client.maintenance.add_member([new.peer_url], learner=True))  # after 5 s
+        # The cluster refuses a new member until the existing ones have been connected for 5 s.
+        added = retry_until_accepted(lambda: client.maintenance.add_member([new.peer_url], learner=True))
         others = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(cluster))
         joining = [*FAST, "--name=new", f"--initial-cluster={others},new={new.peer_url}"]
         new.start(flags=[*joining, "--initial-cluster-state=existing"], wait=False)
@@ -100,21 +101,21 @@ def test_a_member_is_replaced() -> None:
 
         gone = cluster[0]
         with Client(gone.endpoint, timeout=20) as direct:
-            number = direct.status().header.member_id
+            gone_id = direct.status().header.member_id
             # A removed member receives no more messages, but must still learn of its removal and stop.
-            left: tuple[ClusterMember, ...] = retry_until_accepted(
-                lambda: direct.maintenance.remove_member(number), refusals=(RequestRefused,)
+            remaining: tuple[ClusterMember, ...] = retry_until_accepted(
+                lambda: direct.maintenance.remove_member(gone_id), refusals=(RequestRefused,)
             )
 
-        assert number not in {member.id for member in left}
-        until(lambda: not gone.running, "the removed member to stop", 30)
+        assert gone_id not in {member.id for member in remaining}
+        until(lambda: not gone.running, "the removed member to stop", seconds=30)
         with Client(endpoints([*cluster[1:], new]), timeout=20) as rest:
             retry_until_accepted(lambda: rest.put("replaced", "x"))
             assert len(rest.members()) == 3
 
         # The removed member cannot come back.
         gone.start(wait=False)
-        until(lambda: "was removed" in gone.log(), "a refusal", 30)
+        until(lambda: "was removed" in gone.log(), "a refusal", seconds=30)
 
 
 @pytest.mark.slow
@@ -129,10 +130,10 @@ def test_a_joining_member_waits_for_members_that_start_later() -> None:
 
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
         second.start(flags=[*FAST, "--name=b", both, "--initial-cluster-state=existing"], wait=False)
-        until(lambda: "no member of a running cluster responds" in second.log(), "it to ask in vain", 30)
+        until(lambda: "no member of a running cluster responds" in second.log(), "it to ask in vain", seconds=30)
 
         first.start(wait=False)
-        until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
+        until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", seconds=30)
 
 
 @pytest.mark.slow
@@ -145,11 +146,11 @@ def test_a_joining_member_retries_while_it_is_unknown() -> None:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
         second.start(flags=[*FAST, "--name=b", both, "--initial-cluster-state=existing"], wait=False)
-        until(lambda: "the cluster has no member at" in second.log(), "it to be told that it is unknown", 30)
+        until(lambda: "the cluster has no member at" in second.log(), "it to be told that it is unknown", seconds=30)
 
         with Client(first.endpoint, timeout=20) as client:
             client.maintenance.add_member([second.peer_url], learner=True)
-        until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
+        until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", seconds=30)
 
 
 def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProcess]) -> None:
@@ -166,8 +167,8 @@ def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProce
         until(lambda: len(written) > 200, "many writes")  # noqa: B023  # called at once
 
         member.stop()
-        for writer in writers:
-            writer()
+        for join_writer in writers:
+            join_writer()
         assert "stopping with pending requests" not in member.log()
 
         member.start(wait=False)
@@ -204,10 +205,11 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
     Regression: the leader kept sending heartbeats, and no lease could be renewed while it hung.
     """
     with disks_that_may_hang() as (leader, others), Client(endpoints(others), timeout=5) as client:
-        lease = client.lease.grant(60)
+        lease = client.lease.grant(ttl=60)
 
         hang(leader)
-        assert retry_until_accepted(lambda: client.lease.keep_alive_once(lease.id)).ttl == 60
+        renewed = retry_until_accepted(lambda: client.lease.keep_alive_once(lease.id))
+        assert renewed.ttl == 60
         client.put("hanging", "x")
         assert leader_of(others) in others
         assert "the disk is stalled" in leader.log()
@@ -221,7 +223,7 @@ def test_a_watch_leaves_a_member_whose_disk_hangs() -> None:
     """
     with disks_that_may_hang() as (leader, followers), ExitStack() as stack:
         watches = []
-        for _ in range(12):  # some on each member
+        for _ in range(12):  # each client picks a member at random
             client = stack.enter_context(Client(endpoints([leader, *followers]), timeout=20))
             watches.append(stack.enter_context(client.watch("hanging")))
 
@@ -264,7 +266,7 @@ def first_behind_a_proxy(flags: list[str], seconds: float = 30.0) -> Iterator[tu
 
 @contextmanager
 def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
-    """A member that never leads, the proxy for its inbound traffic, and a client of the other two."""
+    """A member that does not lead, the proxy for its inbound traffic, and a client of the other two."""
     with ExitStack() as stack:
         members, inbound = stack.enter_context(first_behind_a_proxy(FAST))
         deaf = members[0]
@@ -299,11 +301,11 @@ def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
     Regression: its outbound streams predated its removal and were idle, so it never stopped.
     """
     with deaf_follower() as (deaf, inbound, client):
-        number = client.status(deaf.endpoint).header.member_id
+        deaf_id = client.status(deaf.endpoint).header.member_id
 
         inbound.set_link(Link.DOWN)
-        client.maintenance.remove_member(number)
-        until(lambda: not deaf.running, "the removed member to stop", 30)
+        client.maintenance.remove_member(deaf_id)
+        until(lambda: not deaf.running, "the removed member to stop", seconds=30)
 
         _, found, later = deaf.log().partition("this member was removed")
         assert found
@@ -326,7 +328,7 @@ def test_a_stopping_leader_transfers_leadership() -> None:
 def test_a_member_that_cannot_start_says_why(tmp_path: Path) -> None:
     """The only member of a `LocalCluster` is given a port that is taken. The error must include its reason."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        cluster = LocalCluster(tmp_path, 1, port=taken.getsockname()[1])
+        cluster = LocalCluster(tmp_path, size=1, port=taken.getsockname()[1])
         with pytest.raises(Unavailable, match="address already in use"):
             cluster.__enter__()
 
@@ -340,7 +342,7 @@ def test_a_leader_that_is_removed_hands_over_first() -> None:
         with Client(endpoints(others), timeout=4) as client:
             client.maintenance.remove_member(client.status(leader.endpoint).header.member_id)
             client.put("removed", "x")  # an election would exceed this limit
-        until(lambda: not leader.running, "the removed member to stop", 30)
+        until(lambda: not leader.running, "the removed member to stop", seconds=30)
 
 
 @pytest.mark.slow
@@ -360,7 +362,10 @@ def test_the_cluster_fixture_can_kill_and_restart_a_member(coord_cluster: LocalC
 
 def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
     """One of two members is killed, so the other has no quorum and can only read its local data."""
-    with running_cluster("bundled", 2, flags=FAST) as (alone, other), grpc.insecure_channel(alone.target) as channel:
+    with (
+        running_cluster("bundled", size=2, flags=FAST) as (alone, other),
+        grpc.insecure_channel(alone.target) as channel,
+    ):
         other.close()
 
         read = channel.unary_stream(methods.KV_RANGE_STREAM.path, rpc_pb2.RangeRequest.SerializeToString)
@@ -377,7 +382,7 @@ def test_a_member_without_a_quorum_is_alive_but_not_ready() -> None:
         response = requests.get(alone.endpoint + path, timeout=30)
         return response.status_code, response.text
 
-    with running_cluster("bundled", 2, flags=FAST) as (alone, other):
+    with running_cluster("bundled", size=2, flags=FAST) as (alone, other):
         other.close()
         until(lambda: page("/health") == (503, '{"health":"false","reason":"RAFT NO LEADER"}\n'), "it has no leader")
 

@@ -104,9 +104,9 @@ class Cluster:
         """Run ``member add`` and return the new server, configured with the printed variables but not started."""
         server = make_server(self.kind)
         arguments = ("member", "add", name, f"--peer-urls={server.peer_url}", *flags)
-        output = retry_until_success(
-            lambda: self.etcdctl(*arguments, at=at)
-        )  # etcd requires members to have been connected for 5 s
+
+        # etcd requires members to have been connected for 5 s.
+        output = retry_until_success(lambda: self.etcdctl(*arguments, at=at))
         assert re.match(r"Member +[0-9a-f]+ added (as learner )?to cluster +[0-9a-f]+\n", output)
 
         server.env = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', output, re.MULTILINE))
@@ -195,7 +195,7 @@ def test_the_leader_moves_and_all_members_restart_in_turn(cluster: Cluster) -> N
         for name, member in cluster.members.items():
             leader = cluster.leader()
 
-            # A leader hands over before it stops. Only the leader itself accepts that request.
+            # Move the leadership before stopping the leader. etcdctl refuses unless the leader is among its endpoints.
             if leader == name:
                 other = next(peer for peer in cluster.members if peer != name)
                 refused = cluster.refused("move-leader", ids[other], at=[other])
@@ -223,18 +223,18 @@ def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
     """``member update`` gives infra1 a new peer port, on which it then restarts. No write is lost."""
     with Writer(cluster) as writer:
         member = cluster.members["infra1"]
-        number = cluster.ids()["infra1"]
+        member_id = cluster.ids()["infra1"]
 
         member.ports.append(Port())
         member.peer_url = f"http://127.0.0.1:{member.ports[-1].number}"
         # The member that moves may not learn of the commit, because the others already dial its new address.
-        output = cluster.etcdctl("member", "update", number, f"--peer-urls={member.peer_url}", at=["infra0"])
-        assert re.fullmatch(rf"Member +{number} updated in cluster +[0-9a-f]+\n", output)
+        output = cluster.etcdctl("member", "update", member_id, f"--peer-urls={member.peer_url}", at=["infra0"])
+        assert re.fullmatch(rf"Member +{member_id} updated in cluster +[0-9a-f]+\n", output)
 
         member.stop()
         member.start(wait=False)
         member.wait_ready()
-        assert cluster.table("member", "list")[number]["PEER ADDRS"] == member.peer_url
+        assert cluster.table("member", "list")[member_id]["PEER ADDRS"] == member.peer_url
 
     writer.check()
     cluster.check_agreement()
@@ -244,7 +244,7 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
     """The leader is killed, removed and replaced by infra3, while a client writes."""
     with Writer(cluster) as writer:
         lost = cluster.leader()
-        number = cluster.ids()[lost]
+        member_id = cluster.ids()[lost]
         cluster.members[lost].kill()
         retry_until_success(lambda: cluster.etcdctl("put", "while", "one is dead"))
 
@@ -256,8 +256,8 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
             arguments = ("member", "add", "infra3", "--peer-urls=http://127.0.0.1:1", *flags)
             assert "etcdserver: unhealthy cluster" in cluster.refused(*arguments)
 
-        output = cluster.etcdctl("member", "remove", number)
-        assert re.fullmatch(rf"Member +{number} removed from cluster +[0-9a-f]+\n", output)
+        output = cluster.etcdctl("member", "remove", member_id)
+        assert re.fullmatch(rf"Member +{member_id} removed from cluster +[0-9a-f]+\n", output)
         removed = cluster.members.pop(lost)
 
         new = cluster.add("infra3")
@@ -268,7 +268,7 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
         assert row["PEER ADDRS"] == new.peer_url
         assert row["CLIENT ADDRS"] == ""
 
-        new.start(flags=[], wait=False)
+        new.start(flags=[], wait=False)  # `add` has configured it with variables
         new.wait_ready()
         assert sorted(cluster.ids()) == sorted(cluster.members)
 
@@ -276,7 +276,7 @@ def test_a_dead_member_is_replaced(cluster: Cluster) -> None:
     cluster.check_agreement()
 
     # The old member cannot be removed twice, and exits if it is started again.
-    assert "etcdserver: member not found" in cluster.refused("member", "remove", number)
+    assert "etcdserver: member not found" in cluster.refused("member", "remove", member_id)
     removed.start(wait=False)
     until(lambda: not removed.running, "who was removed to stop", PATIENCE)
     assert "removed" in removed.log()
@@ -303,18 +303,18 @@ def test_a_cluster_is_rebuilt_from_its_only_survivor(cluster: Cluster) -> None:
 
     for name in ("infra0", "infra2"):
         cluster.members.pop(name).close()  # kill -9, and delete its data
-    left = cluster.members["infra1"]
+    survivor = cluster.members["infra1"]
     assert "Error: " in cluster.refused("put", "a", "b", "--command-timeout=2s")
 
     # The survivor becomes a cluster of one, and then starts without that flag again.
-    left.stop()
-    arguments = left.flags
-    left.start(flags=[*arguments, "--force-new-cluster"], wait=False)
-    left.wait_ready()
+    survivor.stop()
+    arguments = survivor.flags
+    survivor.start(flags=[*arguments, "--force-new-cluster"], wait=False)
+    survivor.wait_ready()
     assert list(cluster.ids()) == ["infra1"]
-    left.stop()
-    left.start(flags=arguments, wait=False)
-    left.wait_ready()
+    survivor.stop()
+    survivor.start(flags=arguments, wait=False)
+    survivor.wait_ready()
 
     for name in ("infra3", "infra4"):
         new = cluster.add(name, at=["infra1"])

@@ -88,14 +88,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.real_etcd
 def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
     """With a client certificate, etcdctl writes and reaches all three members. With only the CA, it fails."""
-    files = (f"--cacert={cluster.ca}", f"--cert={cluster.cert}", f"--key={cluster.key}")
+    only_ca = f"--cacert={cluster.ca}"
+    files = (only_ca, f"--cert={cluster.cert}", f"--key={cluster.key}")
     ctl = Etcdctl(etcdctl(), cluster.members[0].endpoint)
 
     assert ctl(*files, "put", "a", "b") == "OK\n"
     result = ctl.run(*files, "endpoint", "health", "--cluster")
     assert (result.stdout + result.stderr).count("is healthy") == 3
 
-    assert ctl.run(files[0], "put", "a", "b", "--command-timeout=2s").returncode != 0, "without a certificate"
+    assert ctl.run(only_ca, "put", "a", "b", "--command-timeout=2s").returncode != 0, "without a certificate"
 
 
 def is_accepted(member: ServerProcess, tls: Tls | None, members: int = 3) -> bool:
@@ -127,7 +128,7 @@ def test_only_peers_with_a_certificate_from_the_ca_are_accepted(cluster: Cluster
     assert is_accepted(member, cluster.own)
 
     # Without TLS, and without a client certificate.
-    assert not is_accepted(member, None)
+    assert not is_accepted(member, tls=None)
     assert not is_accepted(member, Tls(ca=cluster.ca))
 
     # With a certificate from another CA, and as a caller that trusts only that other CA.
@@ -151,7 +152,7 @@ def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Pat
     with ServerProcess("bundled") as member:
         member.peer_url = member.peer_url.replace("http:", "https:")
         flags = [f"--initial-cluster=default={member.peer_url}", f"--peer-skip-client-san-verification={skip}"]
-        member.start(flags=[*flags, *allowing_only("member", authority, "default")])
+        member.start(flags=[*flags, *allowing_only("member", authority, name="default")])
 
         assert is_accepted(member, caller("IP:127.0.0.1"), members=1)
         assert is_accepted(member, caller("IP:127.0.0.2,DNS:localhost"), members=1)
@@ -181,7 +182,8 @@ def test_certificates_are_renewed_without_a_restart(cluster: Cluster, tmp_path: 
     # A certificate is not used before its key has arrived.
     old = cert.read_bytes()
     new = Authority(tmp_path / "second")
-    cert.write_bytes(new.issue("m0")[0].read_bytes())
+    new_cert, _ = new.issue("m0")
+    cert.write_bytes(new_cert.read_bytes())
     assert presented_serial(cluster, first) == before, "the new certificate has no key yet"
     cert.write_bytes(old)
 
@@ -236,7 +238,7 @@ def test_a_peer_with_another_common_name_is_refused(tmp_path: Path) -> None:
         first = stack.enter_context(ServerProcess("bundled"))
         first.peer_url = first.peer_url.replace("http:", "https:")
         initial = f"--initial-cluster=first={first.peer_url}"
-        first.start(flags=["--name=first", initial, *allowing_only("member", authority, "first")])
+        first.start(flags=["--name=first", initial, *allowing_only("member", authority, name="first")])
 
         joiner(stack, first, authority, "stranger")
         reason = "authentication failed: common name stranger"
@@ -256,7 +258,7 @@ def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -
         flags = [
             "--name=first",
             f"--initial-cluster=first={first.peer_url}",
-            *allowing_only("outgoing", authority, "first"),
+            *allowing_only("outgoing", authority, name="first"),
         ]
         first.start(flags=[*flags, f"--peer-crl-file={authority.revoke(cert)}"])
 

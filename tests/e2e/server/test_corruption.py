@@ -1,4 +1,4 @@
-"""A member with a corrupted database is detected, and the cluster stops accepting requests.
+"""A member with a corrupted database is detected, and the cluster stops accepting writes.
 
 The leader detects corruption by comparing the members' hashes of their keys, and logs "finished peer corruption check"
 after a comparison.
@@ -66,30 +66,33 @@ def test_a_corrupt_member_is_detected_and_writes_are_refused_until_it_is_removed
             for number in range(20):
                 client.put(f"kept/{number}", "true")
 
-            number = client.status(bad.endpoint).header.member_id
+            bad_id = client.status(bad.endpoint).header.member_id
             bad.stop()
             corrupt(bad, b"kept/7", b"false")
 
             # With the initial corruption check enabled, the member refuses to start.
-            bad.start(flags=[*bad.flags, "--experimental-initial-corrupt-check"], wait=False)
-            until(lambda: not bad.running, "the corrupt member to refuse its start", 60)
+            usual_flags = bad.flags
+            bad.start(flags=[*usual_flags, "--experimental-initial-corrupt-check"], wait=False)
+            until(lambda: not bad.running, "the corrupt member to refuse its start", seconds=60)
             assert "found data inconsistency with peers" in bad.log()
 
             # Without the initial check, the member would serve corrupt data until the leader detects it.
-            bad.start(flags=bad.flags[:-1], wait=False)
-            until(lambda: "corrupt cluster" in refusal(lambda: client.put("late", "x")), "the alarm", 60)
+            bad.start(flags=usual_flags, wait=False)
+            until(lambda: "corrupt cluster" in refusal(lambda: client.put("late", "x")), "the alarm", seconds=60)
 
-            assert [(alarm.kind, alarm.member_id) for alarm in client.maintenance.alarms()] == [("CORRUPT", number)]
-            assert etcdctl(good[0], "alarm", "list").split() == [f"memberID:{number}", "alarm:CORRUPT"]
-            assert client.status(good[0].endpoint).errors == (f"memberID:{number} alarm:CORRUPT ",)
+            assert [(alarm.kind, alarm.member_id) for alarm in client.maintenance.alarms()] == [("CORRUPT", bad_id)]
+            assert etcdctl(good[0], "alarm", "list").split() == [f"memberID:{bad_id}", "alarm:CORRUPT"]
+            assert client.status(good[0].endpoint).errors == (f"memberID:{bad_id} alarm:CORRUPT ",)
             assert any("found hash mismatch" in member.log() for member in members), "no member logged the mismatch"
             item = client.get("kept/7")
             assert item is not None, "reads are answered, as in etcd"
 
             # Removing the member clears its alarm, and writes work again.
-            client.maintenance.remove_member(number)
-            until(lambda: not bad.running, "the removed member to stop", 60)
-            until(lambda: client.maintenance.alarms() == (), "the leader to clear the removed member's alarm", 60)
+            client.maintenance.remove_member(bad_id)
+            until(lambda: not bad.running, "the removed member to stop", seconds=60)
+            until(
+                lambda: client.maintenance.alarms() == (), "the leader to clear the removed member's alarm", seconds=60
+            )
             client.put("late", "x")
 
 
@@ -120,6 +123,6 @@ def test_members_that_agree_raise_no_alarm_under_load_and_compaction() -> None:
         members[0].start(wait=False)
         members[0].wait_ready()
 
-        until(lambda: "finished peer corruption check" in leader_of(members).log(), "a comparison", 60)
+        until(lambda: "finished peer corruption check" in leader_of(members).log(), "a comparison", seconds=60)
         assert client.maintenance.alarms() == ()
         assert not any("mismatch" in member.log() for member in members)

@@ -15,6 +15,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -71,6 +72,7 @@ def is_healthy(container: Container) -> bool:
 
 
 def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
+    """Runs the Dockerfile's default command as its ordinary user, with only the volume writable."""
     mounts = {path: host.volume("data") for path in instructions("VOLUME")}
 
     # The container itself: process 1, an ordinary user, no capabilities, and a read-only file system.
@@ -126,7 +128,8 @@ def test_the_image_is_healthy_with_the_folders_of_cluster_init(host: Host) -> No
 
     These require TLS from clients, and the image's health check must pass nevertheless.
     """
-    init = code_blocks("deployment.md", "Compose")[1].splitlines()[0]
+    _, secure_steps, *_ = code_blocks("deployment.md", "Compose")
+    init = secure_steps.splitlines()[0]
 
     (host.home / "deploy").mkdir()
     assert host.succeeds("env", f"--chdir={host.home}", *shlex.split(init), "--config-dir=/srv/coord")
@@ -179,7 +182,9 @@ def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -
         run(command)
 
     # Both a manual and a scheduled backup are readable.
-    _, shown = map(run, documented("backups.md", "Save a snapshot"))
+    save, inspect = documented("backups.md", "Save a snapshot")
+    run(save)
+    shown = run(inspect)
 
     # The snapshot includes the one write since the recovery.
     assert f" {int(revision) + 1} " in shown
@@ -226,9 +231,7 @@ def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: H
 
     # One member and the application's leader stop.
     assert members[0].stop() == 0
-
-    # 143 is 128 + SIGTERM.
-    assert first.stop() == 143
+    assert first.stop() == 128 + signal.SIGTERM
     second.wait_for("leads and counts", PATIENCE)
 
     # Without a majority, the last member is unhealthy.
@@ -325,6 +328,7 @@ class StatefulSet:
 
 
 def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: Host) -> None:
+    """Starts the three pods of kubernetes.yaml, ends two of them, and brings one back."""
     members = StatefulSet(host)
 
     # Pods must start together and find each other before they are ready, and evictions must leave a majority.
@@ -372,7 +376,7 @@ def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Ho
     revoke_a_certificate(host.home / "prod")
     assert host.succeeds("sh", "-ec", prelude + replace_secrets)
 
-    members = StatefulSet(host, "default")
+    members = StatefulSet(host, namespace="default")
     members.kustomize()
     pods = [members.start(number) for number in range(3)]
     for pod in pods:
@@ -381,7 +385,7 @@ def test_the_secure_steps_for_kubernetes_end_with_a_running_application(host: Ho
     pods[0].run("sh", "-ec", prelude + add_user + deploy + save).check_returncode()  # where a forwarded port ends
     assert host.succeeds("sh", "-ec", prelude + replace_secrets)
 
-    # Every member accepts root's certificate, and closes the connection for the revoked one.
+    # Every member accepts root's certificate, and closes the connection for the revoked one (curl prints 000).
     for pod in pods:
         requests = (prelude + request_version("127.0.0.1", user) for user in ("prod/root", "leaked"))
         assert [pod.run("sh", "-ec", request).stdout for request in requests] == ["200", "000"]

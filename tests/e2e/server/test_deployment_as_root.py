@@ -111,7 +111,7 @@ def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> Non
     with machine.serving():
         assert machine.run(f"{read}; coord put key recovered") == "saved\nOK\n"
 
-    # As root, the recovery changes nothing, and prints the command to use instead.
+    # As root, the recovery is refused and leaves no file of root's. Its last line is the command to use instead.
     refusal = machine.run(recover.removeprefix("runuser -u coord -- "), status=2)
     assert machine.run("find /var/lib/coord ! -user coord") == ""
     machine.run(refusal.splitlines()[-1])

@@ -45,9 +45,11 @@ def start(*servers: ServerProcess, flags: Sequence[str]) -> None:
     for server in servers:
         server.log_path.unlink(missing_ok=True)
         server.start(flags=flags)
-    until(
-        lambda: all(PROXY_READY in server.log() or "ready to serve" in server.log() for server in servers), "ready", 60
-    )
+    until(lambda: all(is_ready(server) for server in servers), "ready", seconds=60)
+
+
+def is_ready(server: ServerProcess) -> bool:
+    return PROXY_READY in server.log() or "ready to serve" in server.log()
 
 
 def endpoints(proxy: ServerProcess) -> list[str]:
@@ -165,6 +167,7 @@ def test_by_srv_records(four):
 
 @pytest.mark.slow
 def test_mistakes_are_reported_and_add_no_member(four):
+    """Servers use a discovery URL with two places. Each paragraph is one mistake that an operator can make."""
     first, second, surplus, _ = four
     with running("bundled") as service:
         flag = "--discovery=" + run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
@@ -213,6 +216,7 @@ def test_invalid_settings(flags, message):
 
 @pytest.mark.slow
 def test_the_proxy_follows_the_members_and_remembers_them(four):
+    """A v2 proxy is told of one member, which is then replaced. Later paragraphs check what the proxy refuses."""
     proxy, new, *_ = four
     with running("bundled", flags=["--strict-reconfig-check=false", "--initial-cluster-state=new"]) as old:
         initial = f"--initial-cluster=default={old.peer_url}"
@@ -237,11 +241,13 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     start(proxy, flags=["--proxy=readonly", initial, "--proxy-refresh-interval=100"])
 
     # It is now read-only, so it refuses the PUT. The 404 comes from the member, which has no such key.
-    assert [keys(proxy, method, "/a").status for method in ("PUT", "GET")] == [501, 404]
+    assert keys(proxy, "PUT", "/a").status == 501
+    assert keys(proxy, "GET", "/a").status == 404
 
     # A foreign host name, as in a DNS rebinding attack, is refused.
     assert Call(proxy, "GET", "/v2/keys", "", {"Host": "rebound.example"}).answer().status == 421
 
+    # A watch through the proxy lasts as long as its client's connection.
     with closing(Call(proxy, "GET", "/v2/keys/a?wait=true")):
         assert get(new, "/v2/stats/store").json["watchers"] == 1
     until(lambda: not get(new, "/v2/stats/store").json["watchers"], "the watcher ends with its client")
@@ -254,6 +260,7 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint}"])
     until(lambda: keys(proxy, "GET", "/a").status == 508, "the proxy refuses its own request")
 
+    # If it advertises its real URL too, the proxy uses that one.
     new.stop()
     start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint},{new.endpoint}"])
     until(lambda: len(endpoints(proxy)) == 2, "the proxy knows both URLs")

@@ -93,7 +93,10 @@ def test_nothing_acknowledged_is_lost_while_the_log_is_purged_and_compacted(tmp_
     ids=["wal-fdatasync", "dir-fsync", "backend-sync", "purge-before-sync"],
 )
 def test_the_checker_catches_a_missing_sync(tmp_path: Path, defect: dict[str, str], options: list[str]) -> None:
-    """Shows that the tests above can fail: with one sync left out, twelve simulated power failures must lose data."""
+    """Shows that the tests above can fail.
+
+    A sync is left out, or the log is purged before it. One of twelve simulated power failures must then lose data.
+    """
     environment = {"COORD_FILES": "lossy", **defect}
     campaign = Campaign(tmp_path / "data", options, environment, replay=False, seed=SEED)
 
@@ -130,10 +133,11 @@ def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_
             for kill in range(KILLS):
                 leader = leader_of(members)
                 enough = len(acknowledged) + rng.randrange(50, 300)
-                until(lambda: len(acknowledged) > enough, "more writes", 60)  # noqa: B023  # called immediately
+                until(lambda: len(acknowledged) > enough, "more writes", seconds=60)  # noqa: B023  # called immediately
 
                 # Kill the leader alone, a majority and all members, in turn.
-                victims = [leader, *(member for member in members if member is not leader)][: 1 + kill % 3]
+                followers = [member for member in members if member is not leader]
+                victims = [leader, *followers[: kill % 3]]
                 for member in victims:
                     member.signal(signal.SIGKILL)
                 for member in victims:
@@ -144,6 +148,7 @@ def test_a_cluster_loses_nothing_acknowledged_when_its_leader_a_majority_or_all_
                     member.wait_ready()
 
         with Client(leader_of(members).endpoint, timeout=60) as client:
-            assert not set(acknowledged) - {item.key for item in client.range("key/", prefix=True).items}
+            stored = {item.key for item in client.range("key/", prefix=True).items}
+            assert not set(acknowledged) - stored
         assert len(hashes(members)) == 1
     print(f"{KILLS} rounds, {len(acknowledged)} acknowledged")

@@ -69,7 +69,7 @@ def test_get_with_every_flag(ctl: Etcdctl, name: str) -> None:
     """The keys are created in the order a, b, c, and b is then changed, which leaves a=3, b=9 and c=2."""
     for key, value in (("a", "3"), ("b", "1"), ("c", "2")):
         ctl("put", name + key, value)
-    first = ctl.revision()
+    before_change = ctl.revision()
     ctl("put", name + "b", "9")
 
     def keys(*flags: str) -> str:
@@ -86,7 +86,7 @@ def test_get_with_every_flag(ctl: Etcdctl, name: str) -> None:
     assert keys("--consistency=s") == "abc"
 
     # An earlier revision, an open range, and a range that excludes its end.
-    assert ctl("get", name + "b", f"--rev={first}", "--print-value-only") == "1\n"
+    assert ctl("get", name + "b", f"--rev={before_change}", "--print-value-only") == "1\n"
     assert ctl("get", name + "b", "--from-key", "--limit=1", "--print-value-only") == "9\n"
     assert ctl("get", name + "a", name + "c", "--print-value-only") == "3\n9\n"
 

@@ -39,7 +39,7 @@ def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
         return result.returncode == 0
 
     reported: list[str] = []
-    until(added, f"{name} to be added", 60)
+    until(added, f"{name} to be added", seconds=60)
 
     flags: dict[str, str] = dict(re.findall(r'^ETCD_([A-Z_]+)="(.*)"$', reported[-1], re.MULTILINE))
     assert set(flags) == {"NAME", "INITIAL_CLUSTER", "INITIAL_ADVERTISE_PEER_URLS", "INITIAL_CLUSTER_STATE"}
@@ -78,7 +78,7 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
             leader = leader_of(members)
             leader.kill()
             died = time.monotonic()
-            until(lambda: min(recorder.last_success for recorder in recorders) > died, "writes to go on", 30)
+            until(lambda: min(recorder.last_success for recorder in recorders) > died, "writes to go on", seconds=30)
 
             leader.start(wait=False)
             leader.wait_ready()
@@ -104,19 +104,19 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
     """
     with ServerProcess("bundled", peers=True) as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=first"])
-        member = ("--endpoints", first.endpoint, "--command-timeout", "2", "member")
+        member_command = ("--endpoints", first.endpoint, "--command-timeout", "2", "member")
 
         with Client(first.endpoint, timeout=10) as client:
             # A member that never starts remains a learner, so writes continue.
-            with coord(*member, "add", "http://127.0.0.1:1") as mistyped:
+            with coord(*member_command, "add", "http://127.0.0.1:1") as mistyped:
                 mistyped.wait_for("waiting until it has caught up")
                 client.put("goes/on", "x")
             [wrong] = [listed for listed in client.members() if listed.learner]
-            with coord(*member, "remove", f"{wrong.id:x}") as removed:
+            with coord(*member_command, "remove", f"{wrong.id:x}") as removed:
                 assert removed.wait_for_exit() == 0, removed.text
 
             # This member starts with the flags that the command prints, and the command then promotes it.
-            with coord(*member, "add", second.peer_url) as added:
+            with coord(*member_command, "add", second.peer_url) as added:
                 added.wait_for("waiting until it has caught up")
                 [flags] = re.findall("start it with (.*)", added.stdout.text)
                 second.start(flags=[*FAST, "--name=second", *flags.replace("NAME", "second").split()], wait=False)
@@ -126,7 +126,7 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
 
         # Without a majority, the command points to the recovery.
         second.kill()
-        with coord(*member, "remove", f"{members[0].id:x}") as refused:
+        with coord(*member_command, "remove", f"{members[0].id:x}") as refused:
             assert refused.wait_for_exit() == 1
             assert "coord recover" in refused.text
 

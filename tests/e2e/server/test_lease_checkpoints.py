@@ -45,13 +45,14 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
     """
     with running_cluster("bundled", flags=FLAGS) as members, Client(endpoints(members), timeout=20) as client:
         lease = client.lease.grant(TTL).id
-        until(lambda: remaining(members, lease) <= TTL - USED, "some of the lease to pass", 30)
+        until(lambda: remaining(members, lease) <= TTL - USED, "some of the lease to pass", seconds=30)
 
         first = leader_of(members)
         first.kill()
         rest = [member for member in members if member is not first]
         assert remaining(rest, lease) < TTL - USED / 2
 
+        # The remaining time also survives a restart of the whole cluster.
         first.start(wait=False)
         first.wait_ready()
         for member in members:
@@ -62,7 +63,7 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
             member.wait_ready()
         assert remaining(members, lease) < TTL - USED / 2, "restarting the cluster renewed the lease"
 
-        # A renewal through a follower just after a checkpoint is known to the next leader.
+        # A renewal through a follower replaces the checkpoint, so the next leader does not shorten the lease.
         follower = next(member for member in members if member is not leader_of(members))
         with Client(follower.endpoint, timeout=20) as direct:
             sent = time.monotonic()

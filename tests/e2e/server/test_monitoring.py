@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from typing import Any
 
 import pytest
 import yaml
@@ -35,39 +36,73 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ServerPro
     home = tmp_path_factory.mktemp("monitoring")
     cert, key = Authority(home / "ca").issue("member")
     flags = [f"--backup-dir={home}/backups", f"--peer-cert-file={cert}", f"--peer-key-file={key}"]
-    with running_cluster("bundled", 2, flags=flags) as started:
+    with running_cluster("bundled", size=2, flags=flags) as started:
         yield started
 
 
-def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
-    """An alert rule with a misspelled metric or label would silently never fire."""
-    with coord.connect(members[0].endpoint) as client:
-        client.put("key", "value")
+def metrics_page(member: ServerProcess) -> str:
+    _, page = fetch(member.target, "/metrics")
+    return page
 
-    # Wait for the metric about peers, which needs a first measurement.
-    measured = re.compile(r"^etcd_network_peer_round_trip_time_seconds_count\{To=\S+ [1-9]", re.M)
-    until(lambda: measured.search(fetch(members[0].target, "/metrics")[1]), "a round trip is measured")
-    page = fetch(members[0].target, "/metrics")[1]
+
+def has_measured_a_round_trip(member: ServerProcess) -> bool:
+    """Return whether a line such as ``etcd_network_peer_round_trip_time_seconds_count{To="8e9e"} 3`` is above 0."""
+    pattern = r"^etcd_network_peer_round_trip_time_seconds_count\{To=\S+ [1-9]"
+    return re.search(pattern, metrics_page(member), re.M) is not None
+
+
+def metrics_used_by(rule: dict[str, Any]) -> set[str]:
+    """Return the names before a brace: coord_disk_full for ``coord_disk_full{job="coord"} == 1``."""
+    return set(re.findall(r"(\w+)\{", rule["expr"]))
+
+
+def labels_used_by(rule: dict[str, Any]) -> set[str]:
+    """Return the labels that a rule shows, as in ``$labels.alarm``, or selects by, as in ``flag!~"crl"``."""
+    shown = re.findall(r"\$labels\.(\w+)", str(rule))
+    selected = re.findall(r'(\w+)[=!]~?=?"', rule["expr"])
+    return {*shown, *selected}
+
+
+def labels_of(metric: str, page: str) -> set[str] | None:
+    """Return the labels in a metric's first line, such as ``name{alarm="NOSPACE"} 0``, or None if it has no line."""
+    line = re.search(rf"^{metric}[{{ ].*", page, re.M)
+    if line is None:
+        return None
+    return set(re.findall(r'(\w+)="', line[0]))
+
+
+def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
+    """An alert rule with a misspelled metric would never fire, and nothing would report that."""
+    member = members[0]
+
+    # Some metrics exist only after a first request, or a first measurement of a peer.
+    with coord.connect(member.endpoint) as client:
+        client.put("key", "value")
+    until(lambda: has_measured_a_round_trip(member), "a round trip is measured")
+
+    page = metrics_page(member)
+    rules = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
 
     # Each metric in a rule exists, and has the labels that the rule uses.
-    for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]:
-        labels = set(re.findall(r"\$labels\.(\w+)", str(rule)) + re.findall(r'(\w+)[=!]~?=?"', rule["expr"]))
-
-        # Prometheus itself adds the metric "up" and the labels "job" and "instance".
-        for name in set(re.findall(r"(\w+)\{", rule["expr"])) - {"up"}:
-            sample = re.search(rf"^{name}[{{ ].*", page, re.M)
-            assert sample, name
-            assert labels - {"job", "instance"} <= set(re.findall(r'(\w+)="', sample[0])), name
+    # Prometheus itself adds the metric "up" and the labels "job" and "instance".
+    for rule in rules:
+        for metric in metrics_used_by(rule) - {"up"}:
+            labels = labels_of(metric, page)
+            assert labels is not None, metric
+            assert labels_used_by(rule) - {"job", "instance"} <= labels, metric
 
 
 def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess]) -> None:
     """Prometheus's own checker reads the alert rules and a member's /metrics page."""
     if shutil.which("promtool") is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no promtool: apt-get install prometheus")
+        missing = "no promtool: apt-get install prometheus"
+        if os.environ.get("CI") == "true":
+            pytest.fail(missing)
+        pytest.skip(missing)
 
     subprocess.run(["promtool", "check", "rules", ALERTS], check=True, timeout=60)
 
-    page = fetch(members[0].target, "/metrics")[1]
+    page = metrics_page(members[0])
     done = subprocess.run(["promtool", "check", "metrics"], input=page, text=True, timeout=60, check=False)
     assert done.returncode in (0, 3)  # 3 means style warnings, which etcd's metric names cause
 

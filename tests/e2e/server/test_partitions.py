@@ -174,7 +174,8 @@ def check_queue(site: Site) -> None:
 def test_the_majority_keeps_working_and_no_guarantee_is_broken(tmp_path: Path) -> None:
     """Applies each partition in `FAULTS` and heals it. Those that leave a majority also wait for writes meanwhile.
 
-    Afterwards, the applications' records must show no lost job, no two owners at once, no lost write and no stale read.
+    Afterwards, the applications' records must show no lost job, no lost write and no stale read. The owners' fencing
+    tokens must never go down, as they would if two owners overlapped.
     """
     with Host(tmp_path) as host:
         site = Site(host)

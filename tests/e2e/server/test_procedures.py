@@ -158,6 +158,7 @@ def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
 
 
 def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: list[Machine]) -> None:
+    """One of three members moves to another machine with its data, and later loses that data."""
     first, _, old = three
     new = machines[3]
 
@@ -220,9 +221,8 @@ def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certif
         client.auth.add_user("root", "secret")
         client.auth.grant_role("root", "root")
         client.auth.enable()
-    namesake.start(flags=[f"--join={first.peer_url}", "--name=c"], wait=False).wait_for_log(
-        "requires peer certificates"
-    )
+    namesake.start(flags=[f"--join={first.peer_url}", "--name=c"], wait=False)
+    namesake.wait_for_log("requires peer certificates")
 
 
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
@@ -245,11 +245,16 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
 
         # An empty member waits for the others, and says which.
         first.start(wait=False).wait_for_log("no response from")
-        probes = [requests.get(f"{first.endpoint}/{page}", timeout=PATIENCE) for page in ("livez", "readyz")]
-        assert [probe.status_code for probe in probes] == [200, 503]
-        assert second.peer_url in probes[1].text
+        alive = requests.get(f"{first.endpoint}/livez", timeout=PATIENCE)
+        ready = requests.get(f"{first.endpoint}/readyz", timeout=PATIENCE)
+        assert alive.status_code == 200
+        assert ready.status_code == 503
+        assert second.peer_url in ready.text
+
+        # That start has stored no data, so the restore succeeds. It prints advice about the flags.
         first.stop()
-        assert "must list this member" in first.shell(restore)  # the directory has no data yet
+        advice = first.shell(restore)
+        assert "must list this member" in advice
 
         # The restored member does not start while a member of the old cluster runs.
         forgotten.start(wait=False).wait_for_log("no leader found yet")
@@ -276,7 +281,7 @@ def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
 def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]) -> None:
     """--data-dir points one level above or below the real directory. Starting empty would look like a loss of data."""
     machine = machines[0]
-    machine.peers = False
+    machine.peers = False  # a peer port would only delay the first start
     machine.start().stop()
 
     for wrong in (machine.data_dir.parent, machine.data_dir / "data"):
@@ -297,7 +302,7 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     for machine in three[1:]:
         machine.lose_data()
 
-    # Alone, the survivor can only list the members.
+    # Alone, the survivor has no leader. It lists the members, but serves no keys.
     survivor.start(wait=False).wait_for_log("starting an etcd server")
     shown = survivor.shell("coord status --command-timeout 60", status=1)
     assert re.search(rf"{survivor.target} .* none .*coord recover", shown, re.S)
@@ -335,7 +340,7 @@ def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
     A flag that was left in the configuration must not found a new cluster at every restart.
     """
     machine = machines[0]
-    machine.peers = False
+    machine.peers = False  # a peer port would only delay the first start
     machine.flags.append(f"--wal-dir={machine.home}/wal")
     plain = machine.flags
 
@@ -347,5 +352,6 @@ def test_force_new_cluster_acts_once(machines: list[Machine]) -> None:
         machine.kill()
 
     # The cluster gets a new ID only on a start with the flag that follows one without it.
-    assert [clusters.index(cluster_id) for cluster_id in clusters] == [0, 0, 0, 3, 3]
+    first_start_with_the_id = [clusters.index(cluster_id) for cluster_id in clusters]
+    assert first_start_with_the_id == [0, 0, 0, 3, 3]
     assert "the previous start had it too; remove it. For a lost quorum, use `coord recover`" in machine.log()

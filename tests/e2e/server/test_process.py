@@ -128,11 +128,11 @@ def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path)
 def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(server: ServerProcess) -> None:
     """A client keeps a watch open, and would never close it. The server must end the stream itself in order to stop."""
     server.start()
-    requests = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k")).SerializeToString()
+    create_watch = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k")).SerializeToString()
     done = threading.Event()
 
     def forever() -> Iterator[bytes]:
-        yield requests
+        yield create_watch
         done.wait()
 
     with grpc.insecure_channel(server.target) as channel:
@@ -142,7 +142,7 @@ def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(se
 
         started = time.monotonic()
         assert server.stop() == -signal.SIGTERM
-        check_elapsed(started, 5.0, "stopping")
+        check_elapsed(started, limit=5.0, what="stopping")
         with pytest.raises(grpc.RpcError) as raised:
             next(stream)
         done.set()
@@ -189,7 +189,10 @@ def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess)
 
 
 def test_a_second_signal_ends_the_process_immediately(server: ServerProcess) -> None:
-    """The first signal begins a clean stop, which the second cuts short. Either of them may be handled first."""
+    """SIGTERM and SIGINT arrive together, and the process ends with the status of one of them.
+
+    A clean stop ends with that status too, so this does not show that the stop was cut short.
+    """
     server.start()
 
     # While the process is paused, both signals become pending together.
@@ -229,8 +232,8 @@ def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None
 def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) -> None:
     """The test plays systemd by listening on NOTIFY_SOCKET. A name that starts with "@" is an abstract socket."""
     name = f"{tmp_path}/notify"
-    reported = {"NOTIFY_SOCKET": name if kind == "file" else f"@{name}"}
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ServerProcess("bundled", env=reported) as server:
+    variables = {"NOTIFY_SOCKET": name if kind == "file" else f"@{name}"}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ServerProcess("bundled", env=variables) as server:
         systemd.bind(name if kind == "file" else f"\0{name}")
         systemd.settimeout(SECONDS)
 
@@ -243,7 +246,7 @@ def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) ->
 
 
 def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An application that runs under systemd starts and stops servers of its own, in both possible ways.
+    """An application that runs under systemd starts and stops server processes of its own, in two ways.
 
     If they inherited NOTIFY_SOCKET, systemd would take their messages for the application's.
     """
@@ -251,11 +254,12 @@ def test_a_server_started_by_a_service_does_not_notify_systemd(tmp_path: Path, m
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"{tmp_path}/notify")
 
-        with LocalCluster(tmp_path / "cluster", 1):
+        with LocalCluster(tmp_path / "cluster", size=1):
             pass
         local = LocalServer(tmp_path / "local")
         local.ensure(SECONDS)
-        assert local.stop()
+        stopped = local.stop()
+        assert stopped
 
         # No message has arrived.
         with pytest.raises(BlockingIOError):

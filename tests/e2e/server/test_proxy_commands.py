@@ -68,8 +68,10 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
         ExitStack() as stack,
     ):
         ctl = stack.enter_context(closing(Etcdctl(etcdctl(), address)))
-        watch = stack.enter_context(stack.enter_context(connect(address)).watch("key"))
-        # The client sends no pings, so only the proxy can detect a frozen member.
+        client = stack.enter_context(connect(address))
+        watch = stack.enter_context(client.watch("key"))
+
+        # etcdctl sends no pings, so it depends on the proxy to detect a frozen member.
         printing = ctl.start("watch", "key", "--rev=1", "--keepalive-time=1h")
 
         versions: list[int] = []
@@ -82,7 +84,8 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
             with connect(next(member for member in members if member is not victim).endpoint) as direct:
                 revision = retry_until_accepted(partial(direct.put, "key", failure.name, timeout=2)).revision
 
-            # Both watchers receive every version. etcdctl prints three lines for each.
+            # Both watchers receive every version. A new server is at revision 1, so the key's version is one less
+            # than the revision. etcdctl prints three lines for each.
             while len(versions) < revision - 1:
                 versions += [event.item.version for event in watch.next(timeout=PATIENCE).events]
             printing.wait_lines(3 * len(versions))
@@ -102,7 +105,7 @@ def test_a_proxy_refuses_its_own_address_in_any_spelling(kind: str) -> None:
 
 
 def test_more_watches_than_one_connection_to_the_member_allows() -> None:
-    """The member allows 1010 streams on a connection, so the proxy needs a second one for the last of 1020 watches."""
+    """The proxy opens a stream to the member for each of 1020 watches, but the member allows 1010 on a connection."""
     with (
         running("bundled", flags=["--max-concurrent-streams=1010"]) as server,
         proxy("grpc-proxy", server.endpoint) as address,
@@ -194,7 +197,9 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
         with pytest.raises(PermissionDenied):
             enter(guest.watch("key"))
 
-        assert root.put("key").revision == watch.next(timeout=PATIENCE).revision
+        # root's watch works, and is not merged with that of the anonymous clients.
+        revision = root.put("key").revision
+        assert watch.next(timeout=PATIENCE).revision == revision
         assert watchers(server) == 2
 
 
@@ -203,8 +208,8 @@ def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
     serving = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}"]
-    nameless = authority.issue("proxy", subject="O")
-    calling = [f"--cacert={authority.ca}", f"--cert={nameless[0]}", f"--key={nameless[1]}"]
+    nameless_cert, nameless_key = authority.issue("proxy", subject="O")  # an organization, and no common name
+    calling = [f"--cacert={authority.ca}", f"--cert={nameless_cert}", f"--key={nameless_key}"]
 
     with (
         closing(Port()) as port,

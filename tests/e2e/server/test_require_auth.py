@@ -111,14 +111,15 @@ def test_disabling_authentication_ends_the_streams_of_other_users(server: Secure
         requests.put(watch if method is methods.WATCH else b"")
         streams.append(server.channel(user).stream_stream(method.path)(iter(requests.get, None), timeout=PATIENCE))
         server.stack.callback(requests.put, None)
-        next(streams[-1])
+        next(streams[-1])  # wait until the stream is open
+    root_watch, *shop_streams = streams
     v2_watch = server.http("shop", "/v2/keys/k?wait=true", Authorization="Basic c2hvcDp4")  # shop:x
 
     server.root.auth.disable()
     server.root.put("k", "secret")
 
-    assert b"secret" in next(streams[0])
-    assert [(stream.code(), stream.details()) for stream in streams[1:]] == [REFUSAL, REFUSAL]
+    assert b"secret" in next(root_watch)
+    assert [(stream.code(), stream.details()) for stream in shop_streams] == [REFUSAL, REFUSAL]
     with pytest.raises(IncompleteRead):
         v2_watch.read()
 

@@ -168,6 +168,8 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
     root = UserFolder.read((prod / "root").as_uri())
     host = f"{NETWORK}.4:12379"
     cluster("add-member", f"d={host}", f"--config-dir={copy}", f"--data-dir={tmp_path}")
+
+    # Its file keeps only the last entry of initial-cluster, which is the member itself.
     alone = tmp_path / "alone.yaml"
     alone.write_text(re.sub(r"(?<=initial-cluster: ).*,", "", (copy / "d/server.yaml").read_text()))
 
@@ -181,9 +183,8 @@ def test_add_user_checks_a_cluster_before_it_opens_it(prod: Path, server_kind: s
         assert_refused("different clusters", "--yes")
         assert_refused("not voters: a, b, c", "--yes", f"--endpoints={host}")
 
+        # Once the folder lists only the stray member, the command still needs --yes, because that cluster has no users.
         for name in "abc":
-            # Once the folder lists only the stray member, the command still needs --yes, because that cluster has no
-            # users.
             assert cluster("remove-member", name, f"--endpoints={host}") == (0, "")
         assert_refused("is new or has lost its users")
         assert cluster("add-user", "bank", "--prefix=bank/", "--yes")[0] == 0

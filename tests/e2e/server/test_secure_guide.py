@@ -168,10 +168,10 @@ class Site:
         for name in names:
             self.members[name].wait_for("ready to serve client requests", PATIENCE)
 
-    def check_visit(self, names: str, number: int) -> None:
+    def check_visit(self, names: str, visits: int) -> None:
         """Check that the application finds its data, and that a lock has one holder across these members."""
         self.wait_until_ready(names)
-        assert self.python(VISITOR, str(self.home / "copies/shop"), names) == f"EUR visits: {number} holders: 1"
+        assert self.python(VISITOR, str(self.home / "copies/shop"), names) == f"EUR visits: {visits} holders: 1"
 
     def wait_for_voters(self, names: str) -> None:
         def voters() -> str:
@@ -261,23 +261,23 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
 def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(site: Site) -> None:
     """One cluster goes through the guides' procedures, one after another.
 
-    After each, `check_visit(members, n)` runs an application that increments a counter and must get n; it was 1 on the
+    After each, `check_visit` runs an application that increments a counter and must get `visits`; it was 1 on the
     single server. It must also find its setting, and get a lock only once although it asks every member.
     """
     migrate_from_a_single_server(site)
-    site.check_visit("abc", 2)
+    site.check_visit("abc", visits=2)
     replace_the_founders_under_load(site)
-    site.check_visit("def", 3)
+    site.check_visit("def", visits=3)
     check_the_founders_settings(site, "def")
     start_the_retired_hosts_empty(site)
-    site.check_visit("def", 4)
+    site.check_visit("def", visits=4)
     restore_on_an_added_member(site)
-    site.check_visit("def", 5)
+    site.check_visit("def", visits=5)
     recover_from_one_survivor(site)
-    site.check_visit("fgh", 6)
+    site.check_visit("fgh", visits=6)
     check_the_founders_settings(site, "gh")
     replace_all_keys(site)
-    site.check_visit("fgh", 7)
+    site.check_visit("fgh", visits=7)
 
 
 def check_the_founders_settings(site: Site, names: str) -> None:

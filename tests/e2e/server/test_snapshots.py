@@ -2,8 +2,8 @@
 
 SNAPSHOT_KEYS=100000 python -m pytest tests/e2e/server/test_snapshots.py -k back -s      # with more keys
 
-`fill` writes keys, leases and users, and enables authentication. `state_of` returns the revision, the hash, the
-compacted revision, and then the keys, leases, users and roles. `go(name)` is the path of one of etcd's programs.
+`fill` writes keys, leases and users, and enables authentication. `state_of` returns a server's `State`.
+`go(name)` is the path of one of etcd's programs.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -47,7 +48,7 @@ def fill(client: coord.Client) -> None:
     """Write keys with a history, a lease for every hundred of them, and a user for every thousand."""
     for start in range(0, KEYS, 100):
         txn = client.txn()
-        lease = client.lease.grant(3600).id
+        lease = client.lease.grant(ttl=3600).id
         for number in range(start, start + 100):
             txn.put(f"k/{number:05}", "x" * 100, lease=lease if number % 10 == 0 else 0)
         txn.commit()
@@ -67,7 +68,16 @@ def fill(client: coord.Client) -> None:
     client.auth.enable()
 
 
-def state_of(server: ServerProcess) -> tuple[object, ...]:
+class State(NamedTuple):
+    """A server's position in its history, and its `data`: the keys, leases, users and roles."""
+
+    revision: int
+    hash: int
+    compacted: int
+    data: tuple[object, ...]
+
+
+def state_of(server: ServerProcess) -> State:
     """Return the state that must match on every server with the same data."""
     with login(server, "root") as client:
         revision = client.status().header.revision
@@ -85,7 +95,7 @@ def state_of(server: ServerProcess) -> tuple[object, ...]:
 
     print(f"{server.kind}: revision {revision}, HashKV {found.hash}, {len(leases)} leases, {len(users)} users")
     attached = [(lease.id, lease.granted, sorted(lease.keys)) for lease in leases]
-    return revision, found.hash, found.compact_revision, keys, attached, users, roles
+    return State(revision, found.hash, found.compact_revision, data=(keys, attached, users, roles))
 
 
 def login(server: ServerProcess, user: str) -> coord.Client:
@@ -93,34 +103,36 @@ def login(server: ServerProcess, user: str) -> coord.Client:
 
 
 def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
+    """etcd restores a snapshot of coord, and coord then restores one of that etcd. No data may change."""
     etcdctl = go("etcdctl")
     etcdutl = go("etcdutl")
     with make_server("bundled") as server, coord.connect(server.start().endpoint, timeout=60) as client:
         fill(client)
         expected = state_of(server)
-        run(etcdctl, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "1")
+        run(etcdctl, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "from-coord")
 
-    status = "snapshot", "status", tmp_path / "1", "-w", "json"
+    status = "snapshot", "status", tmp_path / "from-coord", "-w", "json"
     assert run(*COORD, *status) == run(etcdutl, *status)  # etcdutl also checks each page of the file
 
     # etcd restores coord's snapshot to exactly the same state, and adds a user of its own.
-    run(etcdutl, "snapshot", "restore", tmp_path / "1", "--data-dir", tmp_path / "etcd")
+    run(etcdutl, "snapshot", "restore", tmp_path / "from-coord", "--data-dir", tmp_path / "etcd")
     with make_server("etcd37", data_dir=tmp_path / "etcd", probe=False) as server:
         assert state_of(server.start()) == expected
 
         with login(server, "root") as client:
             client.auth.add_user("ann", "secret")
         expected = state_of(server)
-        run(*COORD, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "2")
+        run(*COORD, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "from-etcd")
 
     # coord restores etcd's snapshot with the same data. It raises the revision and compacts the history up to it.
-    run(*COORD, "snapshot", "restore", tmp_path / "2", "--data-dir", tmp_path / "coord")
+    run(*COORD, "snapshot", "restore", tmp_path / "from-etcd", "--data-dir", tmp_path / "coord")
     with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
-        revision, _, compacted, *data = state_of(server.start())
-        assert data == list(expected[3:])
+        restored = state_of(server.start())
+        assert restored.data == expected.data
 
         with login(server, "user0") as client:
-            assert client.put("k/00000", "newer").revision - 1 == revision == compacted
+            next_revision = client.put("k/00000", "newer").revision
+        assert next_revision - 1 == restored.revision == restored.compacted
 
 
 def test_etcd_restores_alarms(tmp_path: Path) -> None:

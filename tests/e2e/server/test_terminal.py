@@ -58,7 +58,7 @@ def test_a_start_without_settings_ends_with_a_plain_line(tmp_path: Path) -> None
     """The last line tells the person how to connect, and etcd's warning about the default name is left out."""
     with closing(Port()) as port:
         url = f"http://127.0.0.1:{port.number}"
-        lines = start_server(url, [f"--data-dir={tmp_path}/data"], {}, terminal=True)
+        lines = start_server(url, [f"--data-dir={tmp_path}/data"], variables={}, terminal=True)
 
     assert lines[-1] == f"coord {coord.__version__} is ready. To use it, set COORD_ENDPOINTS={url}"
     assert not any("'name' flag" in line for line in lines)

@@ -51,7 +51,7 @@ def is_served(
     received = b""
     try:
         with (
-            socket.create_connection(("127.0.0.1", server.ports[0].number), 5) as bare,
+            socket.create_connection(("127.0.0.1", server.ports[0].number), timeout=5) as bare,
             context.wrap_socket(bare, server_hostname="127.0.0.1") as secure,
         ):
             secure.sendall(frames.PREFACE + ping)
@@ -78,16 +78,17 @@ def test_clients_need_a_certificate_that_is_allowed(server: ServerProcess, tmp_p
     Each of the four refused connections breaks one of these rules, or has no certificate.
     """
     authority = Authority(tmp_path / "ca")
-    good, revoked, other = (
-        authority.issue(name, f"subjectAltName=DNS:{host}")
-        for name, host in (("good", "good.test"), ("revoked", "good.test"), ("other", "other.test"))
-    )
+    good = authority.issue("good", "subjectAltName=DNS:good.test")
+    revoked = authority.issue("revoked", "subjectAltName=DNS:good.test")
+    other = authority.issue("other", "subjectAltName=DNS:other.test")
+
     cert, key = authority.issue("server")
     files = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
-    restrictions = [f"--client-crl-file={authority.revoke(revoked[0])}", "--client-cert-allowed-hostname=good.test"]
+    revoked_cert, _ = revoked
+    restrictions = [f"--client-crl-file={authority.revoke(revoked_cert)}", "--client-cert-allowed-hostname=good.test"]
     server.start(flags=[*files, *restrictions, "--tls-min-version=TLS1.3"])
 
-    until(lambda: is_served(server, authority.ca, good), "the server to answer", 30)
+    until(lambda: is_served(server, authority.ca, good), "the server to answer", seconds=30)
     assert not is_served(server, authority.ca, revoked)
     assert not is_served(server, authority.ca, other)
     assert not is_served(server, authority.ca)
@@ -104,7 +105,11 @@ def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path:
     limits = ["--tls-max-version=TLS1.2", f"--cipher-suites={suites}"]
 
     server.start(flags=[f"--cert-file={cert}", f"--key-file={key}", *limits])
-    until(lambda: is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES128-GCM-SHA256"), "the server to answer", 30)
+    until(
+        lambda: is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES128-GCM-SHA256"),
+        "the server to answer",
+        seconds=30,
+    )
     assert not is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES256-GCM-SHA384")
     assert not is_served(server, authority.ca, version=ssl.TLSVersion.TLSv1_3)
 
@@ -114,8 +119,8 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     server.start(flags=["--auto-tls", "--self-signed-cert-validity=3"])
     cert = server.data_dir / "fixtures" / "client" / "cert.pem"
 
-    until(cert.with_name("key.pem").exists, "the file that is written after the certificate", 30)
-    until(lambda: is_served(server, cert), "the server to answer", 30)
+    until(cert.with_name("key.pem").exists, "the file that is written after the certificate", seconds=30)
+    until(lambda: is_served(server, cert), "the server to answer", seconds=30)
     expiry = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     assert round((expiry - datetime.now(UTC)).days / 365) == 3
 
@@ -127,7 +132,7 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     generated = cert.read_bytes()
     server.kill()
     server.start()
-    until(lambda: is_served(server, cert), "the server to answer", 30)
+    until(lambda: is_served(server, cert), "the server to answer", seconds=30)
     assert cert.read_bytes() == generated
 
 
@@ -139,14 +144,14 @@ def test_a_client_is_told_that_its_certificate_has_expired(
     files = authority.issue("shop", days=0)
     pem = tmp_path / "shop.pem"  # one file, so that the certificate and its key are replaced together
     pem.write_bytes(b"".join(path.read_bytes() for path in files))
-    expired = Tls(authority.ca, pem, pem)
+    expired = Tls(ca=authority.ca, cert=pem, key=pem)
 
     cert, key = authority.issue("server")
     server.start(
         flags=[f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
     )
 
-    until(lambda: is_served(server, authority.ca, (cert, key)), "the server to answer", 30)
+    until(lambda: is_served(server, authority.ca, (cert, key)), "the server to answer", seconds=30)
     until(lambda: not is_served(server, authority.ca, files), "the certificate to expire")
 
     async def read() -> str:

@@ -103,18 +103,20 @@ def mixed_clients(old: Path, members: list[ServerProcess]) -> Iterator[Callable[
 
     def wait_for_progress() -> None:
         before = len(lines("put"))
-        until(lambda: {job[:3] for job in lines("put")[before + 100 :]} == {"old", "new"}, "both clients work", 60)
+        until(
+            lambda: {job[:3] for job in lines("put")[before + 100 :]} == {"old", "new"}, "both clients work", seconds=60
+        )
 
     with application(old, "old", members, old), application(ROOT, "new", members, old):
         yield wait_for_progress
         until(
             lambda: authors("handled-old") == authors("handled-new") == {"old", "new"},
             "each client handles jobs of both",
-            60,
+            seconds=60,
         )
 
     for kind in ("lock", "writer", "permit"):
-        # A holder records its token when it enters and when it leaves, so the tokens come in rising pairs.
+        # A holder records its fencing token when it enters and when it leaves, so the tokens come in rising pairs.
         tokens = [int(line) for line in lines(kind)]
         assert tokens[::2] == tokens[1::2] == sorted(set(tokens)), f"the holders of the {kind} overlapped"
     assert sorted(lines("handled-old") + lines("handled-new")) == sorted(lines("put"))
@@ -127,13 +129,13 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
     extract(RELEASES[release], tmp_path)
     stop = threading.Event()
     with (
-        cluster_of(*[tmp_path] * 3) as members,
+        cluster_of(tmp_path, tmp_path, tmp_path) as members,
         coord.connect([member.endpoint for member in members], timeout=30) as client,
     ):
         for member in members:
             member.wait_ready()
 
-        load = in_thread(partial(write_until, stop, client))
+        join_writer = in_thread(partial(write_until, stop, client))
         try:
             with mixed_clients(tmp_path, members) as wait_for_progress:
                 wait_for_progress()
@@ -146,7 +148,7 @@ def test_clients_of_both_releases_share_locks_and_a_queue_during_an_upgrade(rele
         finally:
             stop.set()
 
-        written = load()
+        written = join_writer()
         found = client.range("load/", prefix=True)
         assert len(written) > 50
         assert written.items() <= {item.key: item.mod_revision for item in found.items}.items()
@@ -175,7 +177,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
     extract(PREVIOUS_FORMAT, tmp_path)
     stop = threading.Event()
     with (
-        cluster_of(*[tmp_path] * 3) as members,
+        cluster_of(tmp_path, tmp_path, tmp_path) as members,
         coord.connect([member.endpoint for member in members], timeout=30) as client,
     ):
         for member in members:
@@ -184,7 +186,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
         client.auth.add_role("reader")
         cluster_id = client.put("key", "old").header.cluster_id
 
-        load = in_thread(partial(write_until, stop, client))
+        join_writer = in_thread(partial(write_until, stop, client))
         try:
             # The second member is downgraded once, which works because nothing new is stored yet.
             for number, source in [(0, ROOT), (1, ROOT), (1, tmp_path), (1, ROOT), (2, ROOT)]:
@@ -195,7 +197,7 @@ def test_a_new_data_version_is_used_once_all_members_have_it(tmp_path: Path) -> 
         finally:
             stop.set()
 
-        written = load()
+        written = join_writer()
         found = client.range("load/", prefix=True)
         assert len(written) > 50
         assert written.items() <= {item.key: item.mod_revision for item in found.items}.items()

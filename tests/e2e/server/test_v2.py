@@ -181,7 +181,8 @@ def test_python_etcd(alone):
     with etcd.Lock(client, "job"):
         waiter = in_thread(etcd.Lock(client, "job").acquire)
         until(lambda: client.store_stats["watchers"], "the second lock waits")
-    assert waiter()
+    acquired = waiter()
+    assert acquired
 
 
 def campaign(server: ServerProcess, name: str, ttl: int) -> bool:
@@ -202,18 +203,21 @@ def test_an_election_outlives_its_leader_and_the_leader_of_the_cluster():
         leader = leader_of(members)
         one, other = (member for member in members if member is not leader)
 
-        # The leader keeps its key for twice the TTL.
+        # a keeps the key for twice the TTL.
         for _ in range(4):
             assert campaign(one, "a", ttl) is True
             assert campaign(other, "b", ttl) is False
             time.sleep(ttl / 2)
 
-        # The key still has the index of the first write. One that had expired and was created again would not.
+        # The key still has the index of the cluster's first write, 4. One that had expired in between would not.
         assert keys(one, "GET", "/leader").node["createdIndex"] == 4, "the key expired"
 
         # Only the cluster's leader reports statistics about its followers.
         followers = get(leader, "/v2/stats/leader").json["followers"].values()
-        assert [peer["counts"]["success"] > 0 < peer["latency"]["average"] for peer in followers] == [True, True]
+        assert len(followers) == 2
+        for peer in followers:
+            assert peer["counts"]["success"] > 0
+            assert peer["latency"]["average"] > 0
         assert get(one, "/v2/stats/leader").status == 403
 
         waiter = Call(other, "GET", "/v2/keys/leader?wait=true")
@@ -235,7 +239,7 @@ def test_a_stream_continues_after_past_events_and_breaks_when_the_server_stops(a
         Call(alone, "GET", "/v2/keys/a?wait=true").close()
         until(lambda: get(alone, "/v2/stats/store").json["watchers"] == 1, "the closed watcher is removed")
 
-        # A key that is too deep or too long is refused.
+        # A key that is too deep or too long is refused with error 209, "Invalid field".
         assert {keys(alone, "PUT", key).json["errorCode"] for key in ("/deep" * 101, "/" + "k" * 5000)} == {209}
 
         alone.stop()
@@ -334,6 +338,8 @@ def test_it_is_on_by_default_only_for_loopback(flags, enabled):
 
 
 def test_with_authentication_it_needs_the_flag_and_the_root_role():
+    """`put` returns the HTTP status of a write to the v2 API with these credentials."""
+
     def put(credentials: str) -> int:
         headers = {"Authorization": f"Basic {b64encode(credentials.encode()).decode()}"}
         return Call(server, "PUT", "/v2/keys/a", "", headers).answer().status
@@ -361,5 +367,7 @@ def test_with_authentication_it_needs_the_flag_and_the_root_role():
         assert {put(credentials) for credentials in ("root:wrong", "ann:secret", "nobody:", "")} == {401}
         assert {get(server, f"/v2/{path}").status for path in ("keys/a", "members", "machines", "stats/self")} == {401}
 
+        # root can write and watch. A key with a TTL of 0 expires immediately.
         root = python_etcd(server, username="root", password="secret")
-        assert root.watch("/a", index=root.write("/a", "1", ttl=0).modifiedIndex + 1).action == "expire"
+        written = root.write("/a", "1", ttl=0)
+        assert root.watch("/a", index=written.modifiedIndex + 1).action == "expire"
