@@ -21,6 +21,9 @@ from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
+SHORT_TTL = "2"  # seconds; a killed or suspended process soon loses the lock
+LONG_TTL = "30"  # seconds; the lock outlasts a restart of the server
+
 MIGRATION = """
 import sqlalchemy
 from alembic import op
@@ -69,21 +72,21 @@ def lock(client: coord.Client, database: str) -> coord.Lock:
 
 def test_works(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """Ten processes start on an empty PostgreSQL: one migrates, all succeed. A restart needs no coord server."""
-    migrating.one_migrates(partial(replica, "2"), lock, server, 10)
+    migrating.one_migrates(partial(replica, SHORT_TTL), lock, server, number=10)
 
 
 def test_holder_killed(replica: partial[Subprocess], lock: coord.Lock) -> None:
     """A process is killed while it migrates, and the next one migrates instead."""
-    migrating.killed_while_migrating(partial(replica, "2"), lock)
+    migrating.killed_while_migrating(partial(replica, SHORT_TTL), lock)
 
 
 def test_server_restarted(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """The coord server is killed and restarted during a migration, and no other process migrates."""
-    migrating.server_killed_while_migrating(partial(replica, "30"), lock, server)
+    migrating.server_killed_while_migrating(partial(replica, LONG_TTL), lock, server)
 
 
 def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> None:
-    """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
+    """After SIGTERM during a migration, no lease is left, and the next process migrates."""
     arguments = (sys.executable, "-m", "coord.integrations.alembic", settings)
     start = partial(Subprocess, *arguments, environment={"COORD_ENDPOINTS": endpoint}, pipe_stdin=True)
     migrating.stopped_while_migrating(start, client)
@@ -96,9 +99,9 @@ def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(
 
     The second one then finds the migration still to be done.
     """
-    with replica("2") as first:
+    with replica(SHORT_TTL) as first:
         first.wait_for("migrating")
-        with replica("30") as second:
+        with replica(LONG_TTL) as second:
             until(lambda: len(lock.contenders()) == 2, "the second process waits for the lock")
 
             # Suspend the first process until its lease has expired.

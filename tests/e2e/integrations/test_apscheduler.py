@@ -1,4 +1,4 @@
-"""APScheduler in gunicorn workers: each tick runs in exactly one of them.
+"""APScheduler in gunicorn workers: no tick runs in more than one of them.
 
 `workers` is a gunicorn with three workers, each with a job that is due every second. `runs` lists the due time and the
 process ID of each run. `wait_for_runs` waits for more of them, and asserts that no tick has run twice.
@@ -78,34 +78,34 @@ def wait_for_runs(workers: Subprocess, more: int, other_than: int = 0) -> None:
 
 
 def test_works(workers: Subprocess) -> None:
-    """Exactly one of three workers runs each tick."""
-    wait_for_runs(workers, 3)
+    """Three workers have the same job. It keeps running, and no tick runs twice."""
+    wait_for_runs(workers, more=3)
 
 
 def test_holder_killed(workers: Subprocess) -> None:
     """After kill -9 of the worker that runs the jobs, another worker runs the next ticks."""
-    wait_for_runs(workers, 1)
+    wait_for_runs(workers, more=1)
 
-    leader = runs(workers)[-1][1]
+    _, leader = runs(workers)[-1]
     os.kill(leader, signal.SIGKILL)
-    wait_for_runs(workers, 2, other_than=leader)
+    wait_for_runs(workers, more=2, other_than=leader)
 
 
 def test_server_restarted(workers: Subprocess, server: ServerProcess) -> None:
     """The jobs keep running after the coord server is killed and restarted."""
-    wait_for_runs(workers, 1)
+    wait_for_runs(workers, more=1)
 
     server.crash()
-    wait_for_runs(workers, 2)
+    wait_for_runs(workers, more=2)
 
 
 def test_clean_shutdown(workers: Subprocess, client: coord.Client) -> None:
-    """A leader that exits is replaced immediately. Once all have exited, no lease is left."""
-    wait_for_runs(workers, 1)
+    """A leader that exits is replaced. Once all have exited, no lease is left."""
+    wait_for_runs(workers, more=1)
 
-    leader = runs(workers)[-1][1]
+    _, leader = runs(workers)[-1]
     os.kill(leader, signal.SIGTERM)
-    wait_for_runs(workers, 1, other_than=leader)
+    wait_for_runs(workers, more=1, other_than=leader)
 
     # A lease whose grant is still in flight at exit may outlive the process, without keys, until it expires.
     until(lambda: len(client.election("jobs").candidates()) == 3, "gunicorn's replacement competes")

@@ -199,12 +199,12 @@ SENDS = "Sending due task"
 def test_works(shop: Shop, client: coord.Client) -> None:
     """Only one of two beats sends. Workers respect a lock held elsewhere, and retry a rejected task."""
     beats = [shop.beat(), shop.beat()]
-    wait_for_candidates(client, 2)
+    wait_for_candidates(client, count=2)
 
     with client.lock("stock"), client.unique("sync-alice"):
         worker = shop.worker()
         worker.wait_for("stock is locked")
-        shop.send("sync", "alice", 0)
+        shop.send("sync", "alice", 0)  # the user, and how many seconds it takes
         worker.wait_for("Retry in")
         assert not worker.printed_at("synchronizing")
     worker.wait_for("synchronized alice")
@@ -233,7 +233,7 @@ def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, wh
         until(shop.sent, "the other beat sends the task")
 
     first.signal(signal.SIGCONT)
-    wait_for_candidates(client, 2)  # the first one has noticed that it is no longer the leader
+    wait_for_candidates(client, count=2)  # the first one has noticed that it is no longer the leader
 
     for beat in (first, second):
         beat.signal(signal.SIGTERM)
@@ -251,9 +251,10 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
 
     If that task had adopted a lock, it acquires the lock normally the second time.
     """
+    # The beat that sends is killed, and the other one takes over.
     first = shop.beat(PERIOD="0.3")
     second = shop.beat(PERIOD="0.3")
-    wait_for_candidates(client, 2)
+    wait_for_candidates(client, count=2)
 
     leader = until(lambda: next((beat for beat in (first, second) if beat.printed_at(SENDS)), None), "one beat sends")
     other = second if leader is first else first
@@ -263,9 +264,11 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
 
     # A task whose worker process is killed runs again.
     worker = shop.worker()
-    shop.send("sync", "bob", 1)
+    shop.send("sync", "bob", 1)  # takes a second
     worker.wait_for("synchronizing bob in ")
-    os.kill(int(worker.text.partition("synchronizing bob in ")[2].split()[0]), signal.SIGKILL)
+    _, _, rest = worker.text.partition("synchronizing bob in ")
+    pid = int(rest.split()[0])
+    os.kill(pid, signal.SIGKILL)
     worker.wait_for("synchronized bob")
 
     # This task adopts a lock, and then kills its own process.
@@ -298,7 +301,7 @@ def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
     second = shop.beat()
     second.wait_for(LEADS)
     second.signal(signal.SIGTERM)
-    assert second.wait_for_exit() == 0, worker.text
+    assert second.wait_for_exit() == 0, second.text
     assert worker.wait_for_exit() == 0, worker.text
 
     assert not second.printed_at(SENDS)

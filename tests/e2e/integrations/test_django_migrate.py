@@ -1,6 +1,6 @@
 """`migrate_once` with PostgreSQL, as a management command and as a function.
 
-`replica(code)` starts a process that migrates under `lock`; `FUNCTION.format(ttl)` and `COMMAND` are the two ways. The
+`replica(code)` starts a process that migrates under `lock`; `FUNCTION` and `COMMAND` are the two ways. The
 first of two migrations prints "migrating" and then waits for a line of input. The steps and checks that Alembic shares
 are in migrating.py.
 """
@@ -55,7 +55,7 @@ settings.configure(INSTALLED_APPS=["coord.integrations.django", "shop"], DATABAS
 django.setup()
 exec(work)
 """
-FUNCTION = "from coord.integrations.django.migrate import migrate_once; migrate_once(ttl={})"
+FUNCTION = "from coord.integrations.django.migrate import migrate_once; migrate_once(ttl={ttl})"
 COMMAND = "from django.core.management import call_command; call_command('migrate_once')"
 
 
@@ -82,27 +82,27 @@ def lock(client: coord.Client, database: str) -> coord.Lock:
 
 def test_works(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """Three processes start on an empty PostgreSQL: one migrates, all succeed. A restart needs no coord server."""
-    migrating.one_migrates(partial(replica, FUNCTION.format(2)), lock, server, 3)
+    migrating.one_migrates(partial(replica, FUNCTION.format(ttl=2)), lock, server, number=3)
 
 
 def test_holder_killed(replica: partial[Subprocess], lock: coord.Lock) -> None:
     """A process is killed while it migrates, and the next one migrates instead."""
-    migrating.killed_while_migrating(partial(replica, FUNCTION.format(2)), lock)
+    migrating.killed_while_migrating(partial(replica, FUNCTION.format(ttl=2)), lock)
 
 
 def test_server_restarted(replica: partial[Subprocess], lock: coord.Lock, server: ServerProcess) -> None:
     """The coord server is killed and restarted during a migration, and no other process migrates."""
-    migrating.server_killed_while_migrating(partial(replica, FUNCTION.format(30)), lock, server)
+    migrating.server_killed_while_migrating(partial(replica, FUNCTION.format(ttl=30)), lock, server)
 
 
 def test_clean_shutdown(replica: partial[Subprocess], client: coord.Client) -> None:
-    """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
+    """After SIGTERM during a migration, no lease is left, and the next process migrates."""
     migrating.stopped_while_migrating(partial(replica, COMMAND), client)
 
 
 def test_a_suspended_process_does_not_begin_the_next_migration(replica: partial[Subprocess], lock: coord.Lock) -> None:
     """The process loses its lock during the first migration. It must fail before the second, 0002_next."""
-    with replica(FUNCTION.format(2)) as process:
+    with replica(FUNCTION.format(ttl=2)) as process:
         process.wait_for("migrating")
 
         process.signal(signal.SIGSTOP)

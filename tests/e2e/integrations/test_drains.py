@@ -25,7 +25,7 @@ def test_a_drained_service_is_removed_everywhere() -> None:
         client.register("orders", "127.0.0.1:1"),
         channel("orders") as orders,
     ):
-        store = Store(client, lambda: None)
+        store = Store(client, on_change=lambda: None)
         assert rendered() == len(targets(client.instances())) == 1
 
         # The channel has found the instance too.

@@ -1,6 +1,6 @@
 """A FastAPI application with an explicit server URL, in uvicorn workers that are stopped and killed.
 
-`serving` runs the application with `number` workers. It registers as "orders", and runs a job every 500 ms; `runners`
+`serving` runs the application in `processes` workers. It registers as "orders", and runs a job every 500 ms; `runners`
 lists the process ID of each run. /reports/DAY takes the lock reports/DAY, and returns the setting "level" and the
 worker's process ID. `drain` is how many seconds it keeps serving after it has deregistered.
 """
@@ -48,13 +48,15 @@ async def clean_up():
 
 
 @contextmanager
-def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Subprocess]:
+def serving(folder: Path, client: coord.Client, url: str, *, processes: int, drain: int = 0) -> Iterator[Subprocess]:
     """Start uvicorn and wait until all workers are serving and the address is registered."""
     write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
     with closing(Port()) as port:
-        arguments = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")
+        arguments = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={processes}")
         with workers(*arguments, environment={"COORD_ADVERTISE": "", "POD_IP": ""}) as uvicorn:
-            until(lambda: uvicorn.text.count("startup complete") == number or not uvicorn.running, "all workers serve")
+            until(
+                lambda: uvicorn.text.count("startup complete") == processes or not uvicorn.running, "all workers serve"
+            )
             until(lambda: client.instances("orders") or not uvicorn.running, "it is registered")
             assert [instance.address for instance in client.instances("orders")] == [f"127.0.0.1:{port.number}"], (
                 uvicorn.text
@@ -85,8 +87,8 @@ def runners(uvicorn: Subprocess) -> list[int]:
 
 
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """Two workers register as one instance, run a job once, see new settings, and return 409 for a held lock."""
-    with serving(tmp_path, client, endpoint, number=2) as uvicorn:
+    """Two workers register as one instance, repeat no tick of a job, see new settings, and return 409 if locked."""
+    with serving(tmp_path, client, endpoint, processes=2) as uvicorn:
         port = port_of(client)
         status, body = http_get(port, "/reports/monday")
         assert status == 200
@@ -104,29 +106,31 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
         stop(uvicorn)
 
         # The history has one record for each tick, so more runs than records would mean that a tick ran twice.
-        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
+        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(limit=1000))
 
 
 def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     """After kill -9 of the worker that is registered or runs the job, another worker replaces it."""
-    with serving(tmp_path, client, endpoint, number=2) as uvicorn:
+    with serving(tmp_path, client, endpoint, processes=2) as uvicorn:
         first = registered_worker(client)
         os.kill(first, signal.SIGKILL)
         until(lambda: registered_worker(client) != first, "another worker has registered the address")
 
-        second = until(lambda: next((pid for pid in runners(uvicorn)[::-1] if pid != first), 0), "another runs it")
+        # Then kill the other worker that has last run the job. uvicorn replaces each killed worker.
+        others = until(lambda: [pid for pid in runners(uvicorn) if pid != first], "another runs it")
+        second = others[-1]
         os.kill(second, signal.SIGKILL)
         until(lambda: runners(uvicorn)[-1] not in (first, second), "a third one runs it")
 
         stop(uvicorn)
 
         # The history has one record for each tick, so more runs than records would mean that a tick ran twice.
-        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
+        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(limit=1000))
 
 
 def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, server: ServerProcess) -> None:
     """After the coord server is killed and restarted, locks and jobs work and the address is registered."""
-    with serving(tmp_path, client, endpoint, number=1) as uvicorn:
+    with serving(tmp_path, client, endpoint, processes=1) as uvicorn:
         port = port_of(client)
 
         server.crash()
@@ -138,7 +142,7 @@ def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, s
 
 def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     """After SIGTERM the port stays open until the address is deregistered, and no lease is left behind."""
-    with serving(tmp_path, client, endpoint, number=1, drain=600) as uvicorn:
+    with serving(tmp_path, client, endpoint, processes=1, drain=600) as uvicorn:
         port = port_of(client)
         until(lambda: ready(port) == (200, True), "it is ready")
 

@@ -96,7 +96,7 @@ async def test_asyncio(shop: Shop) -> None:
 
 
 def test_health_and_fencing(shop: Shop) -> None:
-    """The servers answer gRPC's health check, and get a lock's token through metadata or through an interceptor."""
+    """The servers answer gRPC's health check, and get a fencing token through metadata or through an interceptor."""
     with coord.use_as_default(shop.client), channel("orders") as orders, shop.client.lock("stock") as held:
         check = orders.unary_unary("/grpc.health.v1.Health/Check")
         assert check(b"") == b"\x08\x01"  # a HealthCheckResponse with the status SERVING

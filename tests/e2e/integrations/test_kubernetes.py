@@ -1,7 +1,7 @@
 """Labeling the leader's pod. A small HTTPS server stands in for the Kubernetes API.
 
 `cluster.start(pod)` runs a process that campaigns in the election "orders" with a TTL of 2 s, and labels its pod while
-it leads. `cluster.wait_for_leader(*pods)` waits until exactly these pods have the label, or none of them.
+it leads. `cluster.wait_for_leader(*pods)` waits until exactly these pods have the label; without arguments, none.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ def cluster(endpoint: str, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def test_works(cluster: Cluster, client: coord.Client) -> None:
-    """The leader's pod has the label. A leader that loses its lease removes it, and the next one gets it."""
+    """The leader's pod has the label. When the leader loses its lease, the label moves to the next one's pod."""
     with cluster.start("orders-a"):
         cluster.wait_for_leader("orders-a")
         with cluster.start("orders-b"):

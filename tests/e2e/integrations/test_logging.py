@@ -1,8 +1,8 @@
 """An application whose log messages include its lock.
 
-The program holds the lock "stock" with a TTL of 1 s, and logs "working with TOKEN" followed by the locks that the
-filter adds. After a loss it logs "lost", and then acquires the lock again. `logged_tokens` returns the tokens for which
-the filter named the same lock and token.
+The program holds the lock "stock" with a TTL of 1 s, and logs its fencing token followed by the locks that the filter
+adds, as in ``working with 7: {'stock': 7}``. After a loss it logs "lost", and then acquires the lock again.
+`logged_tokens` returns the fencing tokens of the lines in which the two agree.
 """
 
 from __future__ import annotations

@@ -1,7 +1,13 @@
 """An application whose spans are exported by the OpenTelemetry SDK.
 
 Inside a span "first", the program takes a lock and then keeps putting a key, each time in a span "request". It prints
-each finished span as its name, "root" or "child", "ok" or the type of its error, and its number of retries.
+each finished span as its name, "root" or "child", "ok" or the type of its error, and its number of retries::
+
+    Put: child Unavailable 0 retries
+    request: child ok 2 retries
+
+coord creates the span "Put" when the call has ended, so it records the call's retries on the application's "request".
+That span is "ok" even then, because the program catches the error.
 """
 
 from __future__ import annotations
@@ -47,6 +53,20 @@ def start(server: ServerProcess) -> Subprocess:
     return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
 
 
+def has_retried(program: Subprocess) -> bool:
+    """Return whether a span "request" has at least one retry."""
+    return re.search(r"request: child ok [1-9]\d* retries", program.text) is not None
+
+
+def has_failed_put(program: Subprocess) -> bool:
+    """Return whether a span "Put" has the name of an error class in place of "ok"."""
+    return re.search(r"Put: child [A-Z]", program.text) is not None
+
+
+def successful_puts(program: Subprocess) -> int:
+    return program.text.count("Put: child ok")
+
+
 def test_works(server: ServerProcess) -> None:
     """Calls and lock waits are children of the application's spans."""
     with start(server) as program:
@@ -56,17 +76,17 @@ def test_works(server: ServerProcess) -> None:
 
 
 def test_server_restarted(server: ServerProcess) -> None:
-    """Failed calls and attempts are recorded while the server is down, and successful calls once it is back."""
+    """While the server is down, spans record retries and failed calls. Once it is back, they record successes."""
     with start(server) as program:
         program.wait_for("Put: child ok")
 
         server.kill()
-        until(lambda: re.search(r"request: child ok [1-9]\d* retries", program.text), "an attempt that failed")
-        until(lambda: re.search(r"Put: child [A-Z]", program.text), "a call that failed")
+        until(lambda: has_retried(program), "an attempt that failed")
+        until(lambda: has_failed_put(program), "a call that failed")
 
-        before = program.text.count("Put: child ok")
+        before = successful_puts(program)
         server.start()
-        until(lambda: program.text.count("Put: child ok") > before + 5, "calls that succeed")
+        until(lambda: successful_puts(program) > before + 5, "calls that succeed")
 
 
 def test_clean_shutdown(server: ServerProcess) -> None:
@@ -75,6 +95,6 @@ def test_clean_shutdown(server: ServerProcess) -> None:
         program.wait_for("Put: child ok")
 
         program.signal(signal.SIGTERM)
-        assert program.wait_for_exit() == 143
+        assert program.wait_for_exit() == 128 + signal.SIGTERM
         assert program.printed_at("first: root")
         assert program.printed_at("LeaseRevoke: root ok")

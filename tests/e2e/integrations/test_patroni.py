@@ -118,10 +118,10 @@ def nodes(client: coord.Client, endpoint: str, tmp_path: Path) -> Iterator[tuple
     client.auth.enable()
 
     with Node("a", endpoint, tmp_path) as a, Node("b", endpoint, tmp_path) as b:
-        until(lambda: a.is_primary() or b.is_primary(), "there is a primary", 60)
+        until(lambda: a.is_primary() or b.is_primary(), "there is a primary", seconds=60)
         primary, standby = (a, b) if a.is_primary() else (b, a)
         primary.query("CREATE TABLE orders AS SELECT 1 AS number")
-        until(lambda: standby.orders() == [1], "the standby has the data", 60)
+        until(lambda: standby.orders() == [1], "the standby has the data", seconds=60)
         yield primary, standby
 
 
@@ -144,12 +144,12 @@ def test_holder_killed(nodes: tuple[Node, Node]) -> None:
     primary, standby = nodes
 
     primary.kill()
-    until(standby.is_primary, "the standby is promoted", 2 * TTL)
+    until(standby.is_primary, "the standby is promoted", seconds=2 * TTL)
     assert standby.orders() == [1]
 
     standby.query("INSERT INTO orders VALUES (2)")
     primary.start()
-    until(lambda: primary.orders() == [1, 2], "the killed one follows", 60)
+    until(lambda: primary.orders() == [1, 2], "the killed one follows", seconds=60)
 
 
 @pytest.mark.slow
@@ -174,5 +174,5 @@ def test_clean_shutdown(nodes: tuple[Node, Node]) -> None:
     primary.patroni.signal(signal.SIGTERM)
     assert primary.patroni.wait_for_exit() == 0
 
-    until(standby.is_primary, "the standby is promoted", TTL / 2)
+    until(standby.is_primary, "the standby is promoted", seconds=TTL / 2)
     assert standby.orders() == [1]

@@ -151,11 +151,12 @@ def test_holder_killed(server: ServerProcess) -> None:
 
 
 def test_server_restarted(server: ServerProcess, client: coord.Client, home: Path) -> None:
-    """Prometheus keeps its targets while the coord server is down, and discovers new ones once it is back."""
+    """Prometheus keeps its targets while the coord server is down. Once it is back, a new instance is published."""
     with serving(SHOP, server) as (_, shop), serving(DISCOVERY, server) as (_, discovery):
         with prometheus(home, discovery) as monitor:
             until(lambda: len(monitor.targets()) == 2, "both targets")
 
+            # Wait until Prometheus has counted a failed lookup, after which it could have dropped its targets.
             server.kill()
             with pytest.raises(urllib.error.HTTPError, match="503"):
                 discovered(discovery)
@@ -173,6 +174,6 @@ def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:
         assert discovered(discovery) == [shop]
 
         process.signal(signal.SIGTERM)
-        assert process.wait_for_exit() == 143
+        assert process.wait_for_exit() == 128 + signal.SIGTERM
         assert discovered(discovery) == []
         assert client.range("", prefix=True).items == ()

@@ -72,7 +72,7 @@ class Instance(Subprocess):
 
     @property
     def port(self) -> str:
-        """Set once the instance is registered."""
+        """Wait until the instance is registered, and return its port."""
         self.wait_for("port")
         return re.findall(r"^port (\d+)$", self.stdout.text, re.M)[0]
 
@@ -274,7 +274,7 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
 def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
     """A killed instance is removed when its lease expires, and its requests go to the others."""
     with Instance(endpoint, ttl=2) as killed, Instance(endpoint) as other:
-        assert killed.port != other.port
+        assert killed.port != other.port  # reading `port` waits until the instance is registered
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
             assert proxy.lists(killed)
 
@@ -287,7 +287,7 @@ def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
 def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) -> None:
     """The proxy keeps working while the coord server is down, and updates resume after the restart."""
     with Instance(endpoint) as first, Instance(endpoint) as second:
-        assert first.port != second.port
+        assert first.port != second.port  # reading `port` waits until the instance is registered
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
             server.kill()
             assert {Visitor(proxy).fetch() for _ in range(4)} == {first.port, second.port}
@@ -327,7 +327,15 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         until(lambda: len(visitor.responses) >= before + 30, "requests are answered")
         return [response.split() for response in visitor.responses[-30:]]
 
+    def recent_ports() -> set[str]:
+        return {response[0] for response in recent()}
+
+    def recent_level_is(level: str) -> bool:
+        first_response = recent()[0]
+        return first_response[2:] == [level]
+
     def workers() -> dict[str, str]:
+        """Map the address of each available instance to the process ID of the worker that registered it."""
         with coord.connect(endpoint, timeout=20) as client:
             return {
                 instance.address: instance.metadata["worker"]
@@ -352,7 +360,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
 
         proxy = stack.enter_context(Proxy("nginx", endpoint, tmp_path, {"proxy_pass": f"{header} proxy_pass"}))
         visitor = stack.enter_context(Visitor(proxy))
-        until(lambda: len({response[0] for response in recent()}) == 2, "both services get requests")
+        until(lambda: len(recent_ports()) == 2, "both services get requests")
 
         # gunicorn replaces its workers, which must not change the proxy's configuration.
         old_worker = workers()[address]
@@ -361,10 +369,10 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         recent()
         assert not proxy.hashes("reloaded"), "the service was never unavailable"
 
+        # The other service is drained, and then stopped.
         with coord.connect(endpoint, timeout=20) as client:
-            # The other service is drained, and then stopped.
             client.drains("orders").add(f"127.0.0.1:{other_port}", reason="maintenance")
-        until(lambda: {response[0] for response in recent()} == {str(port)}, "the drained service gets no requests")
+        until(lambda: recent_ports() == {str(port)}, "the drained service gets no requests")
         stopped.signal(signal.SIGTERM)
         assert stopped.wait_for_exit() == 0, stopped.text
 
@@ -373,7 +381,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         recent()
         server.start()
         set_config(level="b")
-        until(lambda: recent()[0][2:] == ["b1"], "changes arrive after the restart")
+        until(lambda: recent_level_is("b1"), "changes arrive after the restart")
 
         # It loses its data. The proxy keeps the level "b", and adds the new key to it.
         server.kill()
@@ -383,7 +391,7 @@ def test_no_request_to_gunicorn_fails_during_operations(server: ServerProcess, e
         proxy.render.wait_for("has lost the configuration")
         until(lambda: address in workers(), "the service has registered again")
         set_config(other="x")
-        until(lambda: recent()[0][2:] == ["b2"], "changes arrive after the data loss")
+        until(lambda: recent_level_is("b2"), "changes arrive after the data loss")
 
     expected = re.compile(rf"({port}|{other_port}) \d+ (a1|b1|b2)")
     assert [response for response in visitor.responses if not expected.fullmatch(response)] == []

@@ -109,7 +109,7 @@ def test_holder_killed(engine: Engine, endpoint: str, url: str) -> None:
 
 
 def test_server_restarted(engine: Engine, client: coord.Client, server: ServerProcess) -> None:
-    """After the coord server is killed and restarted, the next owner's token is still larger."""
+    """After the coord server is killed and restarted, the next owner's fencing token is still accepted."""
     with client.lock("stock") as held:
         write(engine, held, "before")
 
