@@ -78,11 +78,12 @@ def test_logins_are_logged_and_limited_and_lead_only_to_own_pages(store, caplog)
 def test_users_see_only_the_buttons_that_they_may_use(store):
     """ana gets the buttons of the queue "mail" and no others, while root gets them on every page."""
     for name in ("mail", "orders"):
-        add_dead_job(store, name, "item", "reason")
+        add_dead_job(store, name, item="item", reason="reason")
         store.queue(name).put("can be cancelled")
     store.config("/app/").update_stored({"level": "1"})
     store.periodic_job("backup").pause()
-    contend(store, lease := store.lease.grant(600).id, "ledger", "host", 1)
+    lease = store.lease.grant(ttl=600).id
+    contend(store, lease, "ledger", host="host", pid=1)
     enable_users(store)
 
     paths = ["queue?name=orders", "job?name=backup", "config?name=/app/", "service?name=web", "locks"]
@@ -104,7 +105,7 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
     """
     store.queue("mail").put_many(range(100))
     for name in ("cart", "credit", "hidden"):
-        contend(store, store.lease.grant(600).id, name, "host", 1)
+        contend(store, store.lease.grant(ttl=600).id, name, host="host", pid=1)
 
     store.auth.add_user("bo", "secret")
     store.auth.add_role("bo")
@@ -123,7 +124,7 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
         until(lambda: "Still scanning" not in loaded(browser, "locks"), "the scan has finished")
         assert all(name in loaded(browser, "locks") for name in ("cart", "credit"))
 
-    # There are 100 jobs.
+    # Examining each job would take at least 100 calls.
     assert examined.call_count < 50
 
 
@@ -149,7 +150,7 @@ def test_behind_a_proxy_only_the_public_origin_is_accepted(store):
 def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(fresh_server, tmp_path):
     """The console connects with root's certificate. Visitors may act as root only with `certificate_user=True`."""
     authority = Authority(tmp_path / "ca")
-    (cert, key) = authority.issue("server")
+    cert, key = authority.issue("server")
     tls = authority.tls("root")
     flags = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
 
@@ -174,7 +175,9 @@ def test_the_certificate_is_used_only_if_allowed_and_never_after_a_failed_login(
             # certificate.
             for password in ("wrong", ""):
                 assert "Log out root" in browser.get("keys", params={"token": TOKEN}).text
-                assert log_in(browser, "root", password).status_code == browser.get("keys").status_code == 401
+                failed_login = log_in(browser, "root", password)
+                assert failed_login.status_code == 401
+                assert browser.get("keys").status_code == 401
 
 
 def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, capsys):
@@ -190,8 +193,11 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
     (tmp_path / "token").write_text(TOKEN + "\n")
     arguments = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
 
-    assert "requires --token-file" in run_cli(capsys, *arguments[:-1])[2]
-    assert "needs a cluster with users" in run_cli(capsys, *arguments)[2]
+    # It refuses to start without the token file, and then because the cluster has no users.
+    _, _, error = run_cli(capsys, *arguments[:-1])
+    assert "requires --token-file" in error
+    _, _, error = run_cli(capsys, *arguments)
+    assert "needs a cluster with users" in error
 
     enable_users(store)
     with subprocess.Popen(
@@ -211,8 +217,8 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
                 assert str(page.url) == url + "queue?name=mail"
                 assert "Read-only" in page.text
 
+                # The console stops serving if authentication is disabled later.
                 with coord.connect(store.endpoints, user="root", password="secret") as root:
-                    # The console stops serving if authentication is disabled later.
                     root.auth.disable()
                 until(lambda: "needs a cluster with users" in browser.get("keys").text, "the console refuses")
         finally:

@@ -98,7 +98,7 @@ def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, clie
         row = page.get_by_role("row").filter(has_text="nightly")
         expect(row).to_contain_text(f"pid {holder.pid}")
 
-        contend(client, client.lease.grant(60).id, "nightly", "standby", 7)
+        contend(client, client.lease.grant(ttl=60).id, "nightly", host="standby", pid=7)
         expect(row).to_contain_text("1 waiting")
 
         # This focuses the search box, which the update must not disturb.
@@ -114,8 +114,8 @@ def test_a_deadlock_appears_and_is_broken(url, client, visit):
     page = visit(url, "")
 
     # Two leases each hold one lock and wait for the other.
-    first = client.lease.grant(60).id
-    second = client.lease.grant(60).id
+    first = client.lease.grant(ttl=60).id
+    second = client.lease.grant(ttl=60).id
     for lease, name, pid in ((first, "left", 1), (second, "right", 2), (first, "right", 1), (second, "left", 2)):
         contend(client, lease, name, "host", pid)
     client.put("bystander", lease=second)
@@ -154,7 +154,7 @@ def test_a_drained_instance_gets_no_requests(url, client, visit):
 
 
 def test_a_dead_job_is_retried(url, client, visit):
-    add_dead_job(client, "letters", "dear ana", "mailbox full")
+    add_dead_job(client, "letters", item="dear ana", reason="mailbox full")
     page = visit(url, "queue?name=letters")
     page.get_by_role("row").filter(has_text="mailbox full").get_by_role("button", name="Retry").click()
     press(page, "Retry")
@@ -256,6 +256,7 @@ def test_the_tail_can_be_filtered_and_paused_with_the_keyboard(sample, visit):
     client.put("typed/key")
     until(lambda: "typed/key" in page.request.get(page.url).text(), "the console has the event")
 
+    # `poll` is what the page's timer calls. It must not start a refresh.
     assert not page.evaluate("poll(), refreshing")
     expect(page.locator("tbody a")).to_have_count(0)
 
@@ -272,7 +273,8 @@ def test_another_local_server_does_not_receive_the_cookie(sample, visit):
             self.send_error(404)
 
     received: list[str] = []
-    url = urlsplit(sample[0])
+    address, _ = sample
+    url = urlsplit(address)
     page = visit(url.geturl(), "")
 
     # Browsers send a host's cookies to all its ports, so lead the browser to another server on this host.
@@ -285,7 +287,7 @@ def test_another_local_server_does_not_receive_the_cookie(sample, visit):
     # Add what the console tells a visitor without a token. None of it may contain a secret.
     received += (httpx2.get(f"http://{url.netloc}/{path}", follow_redirects=True).text for path in ("", "locks"))
     (cookie,) = page.context.cookies()
-    assert len(received) > 2
+    assert len(received) > 2, "the other server got no request"
     assert not [text for text in received if cookie["value"] in text or url.path.strip("/") in text]
 
 

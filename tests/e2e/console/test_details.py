@@ -33,7 +33,7 @@ def test_a_job_has_a_page_with_its_payload_and_failures(store):
 
     Its page shows the long payload in full, and the failure's process, exception and traceback.
     """
-    add_dead_job(store, "mail", "x" * 5000 + "the end", "mailbox full")
+    add_dead_job(store, "mail", item="x" * 5000 + "the end", reason="mailbox full")
     (dead,) = store.queue("mail").dead()
 
     with mounted(store) as browser:
@@ -66,7 +66,9 @@ def test_a_running_job_shows_its_process_and_any_unfinished_job_can_be_cancelled
 
             browser.post("actions/cancel", data=form).raise_for_status()
             assert mail.job(job_id) is None
-            assert "already ended" in browser.post("actions/cancel", data=form).text
+
+            repeated = browser.post("actions/cancel", data=form)
+            assert "already ended" in repeated.text
 
     assert [waiting.id for waiting in mail.waiting().jobs] == [kept]
 
@@ -75,8 +77,13 @@ def test_a_running_job_shows_its_process_and_any_unfinished_job_can_be_cancelled
         job.ack()
 
 
+def linked_jobs(markup: str) -> list[str]:
+    """Return the job IDs in links such as ``<a href="queue-job?name=mail&amp;id=ID">ID</a>``."""
+    return re.findall(r'id=([\w-]+)">[\w-]+</a>', markup)
+
+
 def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
-    """A page holds 20 jobs, so the 21st is on the second one. The patterns extract the job IDs from the links."""
+    """A page holds 20 jobs, so the 21st is on the second one."""
     waiting = [store.queue("mail").put("soon") for _ in range(21)]
     delayed = store.queue("mail").put("later", delay="1h")
 
@@ -84,13 +91,13 @@ def test_waiting_and_delayed_jobs_are_listed_in_pages(store):
         first = loaded(browser, "queue?name=mail")
         second = follow(browser, first, "Next page")
 
-    assert re.findall(r'id=([\w-]+)">[\w-]+</a>', section(first, "Ready") + section(second, "Ready")) == waiting
-    assert re.findall(r'id=([\w-]+)">[\w-]+</a>', section(first, "Delayed")) == [delayed]
+    assert linked_jobs(section(first, "Ready") + section(second, "Ready")) == waiting
+    assert linked_jobs(section(first, "Delayed")) == [delayed]
 
 
 def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):
     """Of 101 dead jobs, the second page shows the second 20, and "retry" covers them all."""
-    store_jobs(store, "mail", 101, "dead")
+    store_jobs(store, "mail", count=101, state="dead")
     ids = [job.id for job in store.queue("mail").dead()]
 
     # The console must read the jobs in pages, so remove the method that reads them all at once.
@@ -101,7 +108,8 @@ def test_dead_jobs_are_listed_and_retried_in_pages(store, monkeypatch):
         assert re.findall(r">([\w-]+)</a><small>", section(second, "Dead jobs")) == ids[20:40]
 
         form = hidden_fields(loaded(browser, "actions/retry?name=mail"))
-        assert browser.post("actions/retry?name=mail", data=form).text == "Retried 101 jobs of mail"
+        retried = browser.post("actions/retry?name=mail", data=form)
+        assert retried.text == "Retried 101 jobs of mail"
 
 
 def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):

@@ -1,4 +1,4 @@
-"""The console never looks healthy when it cannot know.
+"""The console reports lost services, a lost quorum, and data in other namespaces.
 
 `mounted(store)` yields an HTTP client for a console of that client's server, and `loaded` returns the HTML of a page.
 The path "" is the overview.
@@ -40,7 +40,7 @@ def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fre
     """
 
     def start(service: str, instance: str = "a") -> int:
-        lease = store.lease.grant(600).id
+        lease = store.lease.grant(ttl=600).id
         store.put(f"coord/services/{service}/{instance}", f'{{"address":"{instance}:1"}}', lease=lease)
         return lease
 
@@ -48,6 +48,8 @@ def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fre
         store.lease.revoke(start(service))
 
     def wait_until_reported(*services: str) -> None:
+        """Wait until the overview and the list of services both report exactly these as lost."""
+
         def reported() -> bool:
             problems = re.findall(r"<b>Service (\w+)</b>", loaded(browser, ""))
             listed = re.findall(r'name=(\w+)">(?:(?!<tr>).)*last instance lost', loaded(browser, "services"), re.DOTALL)
@@ -92,6 +94,7 @@ def test_without_a_quorum_the_members_are_listed_and_pages_are_stale():
     """Two of three members are killed. The console must say so, and show its last data only with a warning."""
 
     def responses(browser) -> list[str]:
+        """Return the members' states on the cluster page, or nothing while it does not report the lost quorum."""
         text = browser.get("cluster").text
         return sorted(re.findall(">(responds|no response)<", text)) if "The quorum is lost" in text else []
 

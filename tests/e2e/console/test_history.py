@@ -66,10 +66,10 @@ def rows(page: str, title: str) -> list[str]:
 
 def hold_in_turn(client: coord.Client, name: str) -> None:
     """web-2 waits for web-1, and still holds the lock."""
-    first = client.lease.grant(600).id
-    second = client.lease.grant(600).id
-    contend(client, first, name, "web-1", 401)
-    contend(client, second, name, "web-2", 400)
+    first = client.lease.grant(ttl=600).id
+    second = client.lease.grant(ttl=600).id
+    contend(client, first, name, host="web-1", pid=401)
+    contend(client, second, name, host="web-2", pid=400)
     client.lease.revoke(first)
 
 
@@ -96,7 +96,7 @@ def test_a_lock_shows_those_who_held_it_before_the_console_started(store):
 
 
 def test_a_change_of_leader_links_to_the_events_around_it(store):
-    """ "first" leads while an instance is registered, and "second" leads after 30 uses of an unrelated lock.
+    """The candidate "first" leads while an instance is registered, and "second" after 30 uses of another lock.
 
     The link for the older leader must select its event, and show the registration next to it.
     """
@@ -111,8 +111,13 @@ def test_a_change_of_leader_links_to_the_events_around_it(store):
         until(lambda: me in section(loaded(browser, "lock?name=scheduler"), "Queue now"), "the leader is named")
 
         assert [row.split()[0] for row in rows(page, "Leaders and candidates")] == ["second", "first"]
-        around = loaded(browser, html.unescape(re.findall(r'"/ops/(history\?around=[^"]*)', page)[-1]))
-    assert "first on" in re.findall('<tr class="selected">.*?</tr>', around, re.DOTALL)[0]
+
+        # The leaders are listed newest first, so the last link is that of "first".
+        links = re.findall(r'"/ops/(history\?around=[^"]*)', page)
+        around = loaded(browser, html.unescape(links[-1]))
+
+    selected_row = re.findall('<tr class="selected">.*?</tr>', around, re.DOTALL)[0]
+    assert "first on" in selected_row
     assert "a:1" in section(around, "Events")
 
 
@@ -124,7 +129,7 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
 
     hold_in_turn(store, "invoices")
     store.config("/app/", author="ann").update_stored({"level": "debug"})
-    add_dead_job(store, "mail", "dear ana", "mailbox full")
+    add_dead_job(store, "mail", item="dear ana", reason="mailbox full")
 
     with mounted(store) as browser:
         assert names("") == {"invoices", "/app/", "mail"}
@@ -141,7 +146,7 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
 
 def test_values_are_not_sent_until_they_are_shown(store):
     """A job's payload, its error message and a leader's value all contain the word "private"."""
-    add_dead_job(store, "mail", "private payload", "private message")
+    add_dead_job(store, "mail", item="private payload", reason="private message")
     paths = ("history", "history?name=mail", f"queue-job?name=mail&id={store.queue('mail').dead()[0].id}")
 
     with store.election("primary").lead("postgres://app:private@db/shop"), mounted(store, show_values=False) as browser:
@@ -156,8 +161,9 @@ def test_values_are_not_sent_until_they_are_shown(store):
 
 
 def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
-    """Replays are expensive. `replays` lists the name of each one, None for all events, or "overlap" if two ran at
-    once.
+    """Replays are expensive, so each history is read once, and only one at a time.
+
+    `replays` lists the name of each replay, None for all events, or "overlap" if two ran at once.
 
     The replay of the lock "slow" is delayed, so that the next request arrives during it. `REFRESH` marks a request as a
     page's automatic refresh, which must show new events without another replay.
@@ -199,7 +205,7 @@ def test_users_see_only_the_history_that_they_may_read(store):
         store.auth.grant_role(user, user)
     store.auth.grant("ana", "ana/", prefix=True, access=Access.READ)
     store.auth.grant("ana", "", prefix=True, access=Access.READ)
-    contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
+    contend(store, store.lease.grant(ttl=600).id, "classified", host="hidden-host", pid=1)
     hold_in_turn(store, "ana/lock")
 
     store.auth.enable()
@@ -231,7 +237,7 @@ def test_an_outage_does_not_restore_revoked_access(fresh_server):
             store.auth.grant_role(user, user)
 
         store.auth.grant("ana", "", prefix=True, access=Access.READ)
-        contend(store, store.lease.grant(600).id, "classified", "hidden-host", 1)
+        contend(store, store.lease.grant(ttl=600).id, "classified", host="hidden-host", pid=1)
         store.auth.enable()
 
         with mounted(store) as ana:
@@ -275,12 +281,16 @@ def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_
         for revision in range(timeline.MAX_TENURES + 10):
             step = choose(steps)
             now += step or 0
-            events.append(HistoryEvent(revision, "lock", "a", "", "", time=now, clock="" if step is None else "server"))
+            clock = "" if step is None else "server"
+            events.append(HistoryEvent(revision, kind="lock", name="a", action="", message="", time=now, clock=clock))
 
         # Each holder has the lock from one event to the next.
-        tenures = [Tenure("lock", "a", f"{a.revision:03}", 1, a, a, b) for a, b in pairwise(events)]
+        tenures = [
+            Tenure("lock", "a", who=f"{start.revision:03}", fence=1, requested=start, acquired=start, ended=end)
+            for start, end in pairwise(events)
+        ]
 
-        drawn = timeline.lay_out(tenures[::-1], None, None)
+        drawn = timeline.lay_out(tenures[::-1], since=None, until=None)
         assert drawn is not None
         assert drawn.over_time == over_time
         assert len(drawn.lanes) == timeline.MAX_TENURES
@@ -292,7 +302,7 @@ def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_
 
 
 def test_a_time_of_day_is_its_latest_occurrence():
-    """ "3:12" means the last time that it was 03:12, never the next. A day has 25 hours when the clocks go back."""
+    """The text 3:12 means the last time that it was 03:12. A day has 25 hours when the clocks go back."""
     parsed = times.parse_time("3:12")
     assert parsed is not None
     assert datetime.fromtimestamp(parsed).strftime("%H:%M:%S") == "03:12:00"

@@ -65,7 +65,7 @@ def test_a_value_that_a_running_process_would_reject_is_refused(store):
 def test_foreign_requests_change_nothing(store, caplog):
     """A valid form that revokes a lease is posted as an attacker could. The lease must survive every attempt."""
     caplog.set_level(logging.INFO, "coord.console.audit")
-    lease = store.lease.grant(600).id
+    lease = store.lease.grant(ttl=600).id
 
     with mounted(store) as browser:
         prompt = browser.get(f"actions/revoke?lease={lease:x}&confirmed=1")
@@ -102,8 +102,8 @@ def test_foreign_requests_change_nothing(store, caplog):
 
 def test_the_console_is_read_only_by_default(store):
     """Without --write, a held lock has no button, and a direct request for the dialog is turned down."""
-    lease = store.lease.grant(600).id
-    contend(store, lease, "held", "host", 1)
+    lease = store.lease.grant(ttl=600).id
+    contend(store, lease, "held", host="host", pid=1)
 
     with serve(store.endpoints[0], write=False) as url, httpx2.Client(base_url=url.partition("?")[0]) as browser:
         browser.get(url)
@@ -158,20 +158,24 @@ def test_a_stuck_job_is_traced_to_its_lock_and_freed(store):
     """A periodic job blocks on a lock that another process holds. The test follows the links as an operator would."""
 
     def follow(page: str, pattern: str) -> str:
+        """Load the first link or action on the page whose path begins with this pattern."""
         return loaded(browser, html.unescape(re.findall(f'"/ops/({pattern}[^"]*)"', page)[0]))
+
+    def if_it_says(text: str, page: str) -> str | None:
+        return page if text in page else None
 
     def restock() -> None:
         with store.lock("warehouse"):
             restocked.set()
 
     restocked = threading.Event()
-    contend(store, store.lease.grant(600).id, "warehouse", "stocktake", 1)
+    contend(store, store.lease.grant(ttl=600).id, "warehouse", host="stocktake", pid=1)
     store.every("50ms", name="restock").start(restock)
 
     with mounted(store) as browser:
-        overview = until(lambda: "may be stuck" in (page := loaded(browser, "")) and page, "the job is reported")
+        overview = until(lambda: if_it_says("may be stuck", loaded(browser, "")), "the job is reported")
         assert "overrun" in loaded(browser, "queues")
-        job = until(lambda: "is waiting for" in (page := follow(overview, r"job\?")) and page, "its lock is known")
+        job = until(lambda: if_it_says("is waiting for", follow(overview, r"job\?")), "its lock is known")
 
         # From the job to its lock, and from there to the dialog that breaks it.
         dialog = follow(follow(job, r"lock\?"), "actions/revoke")
@@ -189,7 +193,7 @@ def test_the_actions_of_queues_jobs_and_services(store):
 
     mail = store.queue("mail")
     job = store.periodic_job("backup")
-    add_dead_job(store, "mail", "dead", "reason")
+    add_dead_job(store, "mail", item="dead", reason="reason")
     mail.put("waiting")
 
     with mounted(store) as browser:
@@ -267,6 +271,7 @@ def test_hostile_data_is_escaped_and_breaks_no_page(store):
             assert "<script>" not in page
             assert len(page) < 500_000, path
 
+        # Missing or malformed parameters cause no server error.
         for path in (
             "lock",
             "queue",
@@ -276,7 +281,6 @@ def test_hostile_data_is_escaped_and_breaks_no_page(store):
             "tail?offset=x",
             "keys?key=a&at=-1",
         ):
-            # Missing or malformed parameters cause no server error.
             assert browser.get(path).status_code in (200, 400)
 
 
@@ -287,12 +291,12 @@ def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, mo
     """
     # The scan never finishes.
     monkeypatch.setattr("coord.console.lock_index.LockIndex.scan", lambda *_: asyncio.Event().wait())
-    contend(store, store.lease.grant(600).id, "ledger", "holder", 1)
+    contend(store, store.lease.grant(ttl=600).id, "ledger", host="holder", pid=1)
 
     with mounted(store) as browser:
         assert "This lock is free" not in browser.get("lock?name=ledger").text
 
-        contend(store, store.lease.grant(600).id, "ledger", "waiter", 2)
+        contend(store, store.lease.grant(ttl=600).id, "ledger", host="waiter", pid=2)
         until(lambda: "waiter" in browser.get("tail").text, "the console has seen the waiter")
         for path in ("", "locks", "lock?name=ledger", "job?name=backup", "cluster"):
             text = browser.get(path).text
@@ -302,7 +306,8 @@ def test_no_lock_is_shown_as_free_or_held_before_the_scan_has_finished(store, mo
 
 def test_the_tree_counts_and_pages_folders_of_any_size(store):
     """The top level has 60 keys, which need more than one page, and two folders with 450 and 2 keys."""
-    keys = [f"big/{n}" for n in range(450)] + [f"leaf{n:02}" for n in range(60)] + ["small/a", "small/b/c"]
+    leaves = [f"leaf{n:02}" for n in range(60)]
+    keys = [f"big/{n}" for n in range(450)] + leaves + ["small/a", "small/b/c"]
     for start in range(0, len(keys), 100):
         txn = store.txn()
         for key in keys[start : start + 100]:
@@ -314,7 +319,7 @@ def test_the_tree_counts_and_pages_folders_of_any_size(store):
         while following := re.findall(r'href="/ops/([^"]*)">Next', pages[-1]):
             pages.append(loaded(browser, html.unescape(following[0])))
 
-    assert re.findall(r">(leaf\d+)<", "".join(pages)) == keys[450:510]
+    assert re.findall(r">(leaf\d+)<", "".join(pages)) == leaves
     assert re.findall(r"(\d+) keys<", "".join(pages)) == ["450", "2"]
 
 
@@ -337,8 +342,9 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         client.auth.grant("ana", "ana/", prefix=True, access=Access.READ)
 
         client.put("ana/note", "for-ana")
-        contend(client, lease := client.lease.grant(600).id, "classified", "host", 1)
-        contend(client, client.lease.grant(600).id, "ana/her-lock", "host", 2)
+        lease = client.lease.grant(ttl=600).id
+        contend(client, lease, "classified", host="host", pid=1)
+        contend(client, client.lease.grant(ttl=600).id, "ana/her-lock", host="host", pid=2)
 
         client.auth.enable()
 
@@ -400,15 +406,17 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
 
     def run_command_of(action: str) -> None:
         shown = re.findall(r'data-copy="([^"]*)"', loaded(browser, f"actions/{action}"))[0]
-        assert run_cli(capsys, *shlex.split(html.unescape(shown))[1:])[0] == 0, shown
+        _program, *arguments = shlex.split(html.unescape(shown))
+        code, _, _ = run_cli(capsys, *arguments)
+        assert code == 0, shown
 
     with coord.connect(store.endpoints, namespace="-team a/") as team, mounted(store, namespace="-team a/") as browser:
-        lease = team.lease.grant(600).id
+        lease = team.lease.grant(ttl=600).id
         team.put("leased", lease=lease)
         run_command_of(f"revoke?lease={lease:x}")
         assert team.get("leased") is None
 
-        add_dead_job(team, "--key", "item", "reason")
+        add_dead_job(team, "--key", item="item", reason="reason")
         run_command_of("retry?name=--key")
         run_command_of("pause-queue?name=--key")
         assert team.queue("--key").depth().queued == 1
@@ -443,8 +451,12 @@ def test_a_dialog_offers_no_command_that_would_store_another_value(store):
 
     The others have a value that is too long to show, a control character, or an "=" in the field's name.
     """
-    changes = {"a&value=1": True, "a&value=" + "x" * 300: False, "a&value=%1b": False}
-    changes["a%3Db&value=1"] = False
+    changes = {
+        "a&value=1": True,
+        "a&value=" + "x" * 300: False,
+        "a&value=%1b": False,
+        "a%3Db&value=1": False,
+    }
 
     with mounted(store) as browser:
         for change, offered in changes.items():

@@ -38,6 +38,8 @@ def press(browser, path: str, label: str) -> str:
 
 
 def test_no_value_is_sent_until_the_switch_is_on(store, caplog):
+    """`showing` are the pages that show a stored value once the switch is on."""
+
     def fail() -> None:
         raise KeyError("classified")
 
@@ -46,7 +48,7 @@ def test_no_value_is_sent_until_the_switch_is_on(store, caplog):
     # Every kind of value contains the word "classified".
     first = store.config("/shop/").update_stored({"discount": "classified 1"}).revision
     store.config("/shop/").update_stored({"discount": "classified 2"})
-    add_dead_job(store, "mail", "classified", "classified")
+    add_dead_job(store, "mail", item="classified", reason="classified")
     mail = store.queue("mail", max_attempts=1)
     mail.put("")
     mail.take().nack(reason="classified")
@@ -110,6 +112,7 @@ def test_a_schema_shows_plain_fields_and_hides_secrets_until_their_own_click(sto
     texts = {"workers": "987001", "mode": "turbo", "note": "987002", "pin": "987003", "db": '{"password":"hunter2"}'}
     store.config("/app/").update_stored(texts)
 
+    # The key of the history's entry contains the values too. Its "%" must be escaped for a URL.
     history = store.range("coord/config/", prefix=True).items[0].name.replace("%", "%25")
     config = "config?name=/app"
     paths = [config, "", "tail", f"keys?key={history}", "keys?key=/app/pin", "keys?key=/app/db"]
@@ -156,7 +159,7 @@ def test_the_history_shows_a_direct_write_and_the_part_that_changed(store):
 def test_editing_keeps_line_endings(store, stored, saved):
     """A line is appended in the editor, and the browser sends either LF or CRLF throughout.
 
-    Unchanged lines keep their stored endings. The new line gets the most common one, which is LF in the mixed case.
+    Unchanged lines keep their stored endings. The new line gets the most common one, or the first in a tie.
     """
     config = store.config("/app/")
     with mounted(store) as browser:
