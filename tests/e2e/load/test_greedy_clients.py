@@ -92,7 +92,7 @@ def filled_server(members: int = 1) -> Iterator[tuple[ServerProcess, coord.Clien
         client.put("large", "x" * 1_400_000)
         for part in range(KEYS // 100):
             client.txn().then(*(put(f"k/{part}/{number}", "x" * 1000) for number in range(100))).commit()
-        with socket.create_connection(("127.0.0.1", server.ports[0].number), 60) as greedy:
+        with socket.create_connection(("127.0.0.1", server.ports[0].number), timeout=60) as greedy:
             yield server, client, greedy
 
 
@@ -126,7 +126,7 @@ def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> Non
     http = H2Connection()
 
     # Ten large reads on one connection, of which all but the last are given up.
-    streams = range(1, 20, 2)
+    streams = range(1, 20, 2)  # a client's streams have odd numbers
     http.initiate_connection()
     for stream in streams:
         http.send_headers(stream, headers(methods.KV_RANGE))
@@ -144,5 +144,6 @@ def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> Non
         http.increment_flow_control_window(1 << 20)
         greedy.sendall(http.data_to_send())
 
+        # Only the last read is left, so any data is its response.
         received = iter(lambda: greedy.recv(1 << 16), b"")
         assert any(isinstance(event, DataReceived) for data in received for event in http.receive_data(data))

@@ -1,11 +1,11 @@
-"""In a three-member cluster, no request deposes the leader, expires a lock with a 2 s TTL, or fails another client.
+"""In a three-member cluster, large requests do not depose the leader, expire a 2 s lock, or fail other clients.
 
 ``--keys=300000`` is the full size; it needs an idle machine.
 
 `cluster.leader` and `cluster.follower` send raw requests to these members. `cluster.fill()` creates `cluster.keys`
 keys, 30,000 by default, in the range `ALL`. The main checks are in `cluster.undisturbed()`: during its block, it holds
 such a lock and keeps using both members, and afterwards it asserts that no request failed, that the lock's lease is
-alive, and that there was no election.
+alive, and that there was no election beyond the expected `elections`.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 @pytest.mark.parametrize("end", ["revoke", "expiry"])
 def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
     """A lease with all keys attached is revoked or expires, which deletes them in one step."""
-    lease = cluster.leader.grant(3).ID
+    lease = cluster.leader.grant(ttl=3).ID
 
     # Attach all keys to the lease, and keep it alive meanwhile.
     with ThreadPoolExecutor(1) as thread, closing(cluster.leader.stream(methods.LEASE_KEEP_ALIVE)) as renewals:
@@ -148,12 +148,18 @@ def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
     """
     cluster.fill()
     with closing(cluster.leader.watch()) as watch:
-        watch.create(*ALL if watched else (b"nothing",))
+        if watched:
+            watch.create(*ALL)
+        else:
+            watch.create(b"nothing")
 
         with cluster.undisturbed():
-            assert DELETES[kind](cluster.leader) == cluster.keys
+            deleted = DELETES[kind](cluster.leader)
+            assert deleted == cluster.keys
+
             cluster.leader.compact(cluster.leader.put(b"other").header.revision)
-            assert not watched or len(watch.receive(PATIENCE).events) == cluster.keys
+            if watched:
+                assert len(watch.receive(PATIENCE).events) == cluster.keys
 
 
 def test_a_recursive_read_and_delete_in_v2(cluster: Cluster) -> None:
@@ -169,7 +175,8 @@ def test_a_recursive_read_and_delete_in_v2(cluster: Cluster) -> None:
 def test_a_transaction_with_many_watchers(cluster: Cluster) -> None:
     """One transaction puts 128 keys. Each watcher of the range, 500 by default, gets them in one response."""
     with closing(cluster.leader.watch()) as watch:
-        for _ in range(watchers := cluster.keys // 60):
+        watchers = cluster.keys // 60
+        for _ in range(watchers):
             watch.create(*ALL)
 
         with cluster.undisturbed():

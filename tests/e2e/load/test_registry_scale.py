@@ -80,7 +80,7 @@ async def test_churn_reaches_every_view(endpoint: str) -> None:
         asyncio.TaskGroup() as group,
     ):
         # The instances that will leave are real registrations. Those that stay are written directly, which is faster.
-        lease = (await registrar.lease.grant(600)).id
+        lease = (await registrar.lease.grant(ttl=600)).id
         await put(registrar, [make_instance(number) for number in range(LEAVE, INSTANCES)], lease)
         leaving = await asyncio.gather(*(registered(registrar, number) for number in range(LEAVE)))
 

@@ -50,19 +50,19 @@ def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
     sent = leader.proxy.reply_bytes
     leader.proxy.limit_rate(RATE)
     late.server.start(wait=False)
-    first = late.server.pid
+    first_pid = late.server.pid
 
     # Break the connection twice, and then kill the receiver.
     for share in (0.2, 0.4):
-        until(lambda: sent[first] > share * PAYLOAD, "a part of the state")  # noqa: B023  # called at once
-        leader.proxy.break_connections(first)
+        until(lambda: sent[first_pid] > share * PAYLOAD, "a part of the state")  # noqa: B023  # called at once
+        leader.proxy.break_connections(first_pid)
 
-    until(lambda: sent[first] > 0.7 * PAYLOAD, "more of the state")
+    until(lambda: sent[first_pid] > 0.7 * PAYLOAD, "more of the state")
     late.server.kill()
     late.server.start(wait=False)
     late.server.wait_ready()
 
-    transferred = sent[first] + sent[late.server.pid]
+    transferred = sent[first_pid] + sent[late.server.pid]
     print(f"sent {transferred / PAYLOAD:.2f} times the state, over two breaks and a death of the receiver")
     assert 1 < transferred / PAYLOAD < 1.6  # restarting from the beginning each time would give 2.3
     assert leader.server.log().count("resuming the transfer of the state") == 3
