@@ -5,20 +5,24 @@ import re
 from coord import errors
 
 
+def documented_parents() -> dict[str, str]:
+    """Return the parent of each name in the tree, whose lines look like "│   ├── Name", with 4 columns per level."""
+    parents = {}
+    path = ["CoordError"]  # from the root to the current line
+    for indent, name in re.findall(r"(?m)^([│ ]*)[├└]── (\w+)", errors.__doc__ or ""):
+        depth = len(indent) // 4 + 1
+        path = [*path[:depth], name]
+        parents[name] = path[-2]
+    return parents
+
+
 def test_the_tree_in_the_docstring_matches_the_classes() -> None:
     """The docstring of `coord.errors` draws the hierarchy as a tree. Each class must be in it, below its first base
     class.
     """
-    # Map each name in the tree to its parent. `path` leads from the root to the current line, at 4 columns per level.
-    documented = {}
-    path = ["CoordError"]
-    for indent, name in re.findall(r"(?m)^([│ ]*)[├└]── (\w+)", errors.__doc__ or ""):
-        path[len(indent) // 4 + 1 :] = [name]
-        documented[name] = path[-2]
-
     classes = [
         value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, errors.CoordError)
     ]
+    _root, *subclasses = classes
 
-    # The first class is the root, `CoordError`.
-    assert documented == {kind.__name__: kind.__bases__[0].__name__ for kind in classes[1:]}
+    assert documented_parents() == {kind.__name__: kind.__bases__[0].__name__ for kind in subclasses}

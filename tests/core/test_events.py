@@ -16,12 +16,12 @@ import coord
 from coord._core import events
 from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChanged, Lost, Released
 from tests.support.leases import revoke_unnoticed
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
 def seen() -> Iterator[list[AnyEvent]]:
-    """All events of the test, without the lease renewals of other tests' clients."""
+    """Every event that the process emits during the test."""
     found: list[AnyEvent] = []
     remove = coord.events.add_listener(found.append)
     yield found
@@ -76,7 +76,7 @@ def test_failed_attempts_are_reported(seen):
     [
         ("lock", "a", lambda client: client.lock("a")),
         ("lock", "a, b", lambda client: client.locks("a", "b")),
-        ("permit", "a", lambda client: client.semaphore("a", 2)),
+        ("permit", "a", lambda client: client.semaphore("a", value=2)),
         ("leadership", "a", lambda client: client.election("a").lead()),
     ],
 )
@@ -109,7 +109,7 @@ def test_each_guard_of_a_reentrant_lock_is_reported(client, seen):
     lock = client.rlock("a")
     with lock, lock:
         pass
-    assert [len(summary) for summary in ownership(seen)] == [3, 3, 4, 4]  # two acquisitions, two releases
+    assert [what for what, *_ in ownership(seen)] == ["acquired", "acquired", "released", "released"]
 
     # Only the outer acquisition has to ask the server.
     assert [event.waited > 0 for event in seen if isinstance(event, Acquired)] == [True, False]
@@ -139,7 +139,7 @@ def test_a_lost_lease_is_reported_once(client, seen):
     held = client.lock("a", ttl=1).acquire()
 
     revoke_unnoticed(client, held.lease)
-    assert held.lost.wait(20)
+    assert held.lost.wait(PATIENCE)
     assert not held.release()
 
     until(lambda: len(ownership(seen)) > 1, "the loss is reported")
@@ -177,9 +177,9 @@ def test_jobs_are_reported_with_their_outcome(client, seen):
 
 def test_shards_are_reported(client, seen):
     """The only member of a partitioner owns both shards, and each is acquired and released on its own."""
-    with client.partitioner("rows", 2) as mine:
+    with client.partitioner("rows", shards=2) as mine:
         until(lambda: len(mine.owned) == 2, "both shards")
-    assert sorted(summary[0] for summary in ownership(seen)) == ["acquired", "acquired", "released", "released"]
+    assert sorted(what for what, *_ in ownership(seen)) == ["acquired", "acquired", "released", "released"]
 
 
 def test_observers_report_the_leader(client, seen):
@@ -198,6 +198,8 @@ async def test_asyncio_emits_the_same_events(seen):
 
 
 def test_a_failing_listener_does_not_affect_calls_or_other_listeners(client, seen, caplog):
+    """The put must succeed, and the listener of `seen`, which was added earlier, must get its event."""
+
     def fail(_event: AnyEvent) -> None:
         raise ZeroDivisionError
 
@@ -215,14 +217,14 @@ def test_a_listener_is_removed_once():
     """The same function is added twice. Calling the first remover twice must not remove the second registration."""
     before = list(events.listeners)
     found: list[AnyEvent] = []
-    first = coord.events.add_listener(found.append)
-    second = coord.events.add_listener(found.append)
+    remove_first = coord.events.add_listener(found.append)
+    remove_second = coord.events.add_listener(found.append)
 
-    first()
-    first()
+    remove_first()
+    remove_first()
     assert len(events.listeners) == len(before) + 1
 
-    second()
+    remove_second()
     assert events.listeners == before
 
 

@@ -103,7 +103,7 @@ def repeat(client: coord.Client, work: Callable[[], object]) -> None:
 @pytest.mark.parametrize("run", [lead, repeat])
 def test_long_running_decorators_install_the_handler(run: Callable[[coord.Client, Callable[[], object]], None]) -> None:
     """`run` runs `work` as a leader or as a periodic job. If a handler is installed by then, `work` sends SIGTERM,
-    which must end `run` with `SystemExit` and release the job's key. Without a handler, the signal would kill pytest.
+    which must end `run` with `SystemExit`. Without a handler, the signal would kill pytest.
     """
     calls = 0
 
@@ -113,13 +113,15 @@ def test_long_running_decorators_install_the_handler(run: Callable[[coord.Client
         if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
             signal.raise_signal(signal.SIGTERM)
         elif calls > 3:
-            client.close()  # not requested, and a periodic job would keep running
+            client.close()  # no handler was installed, and a periodic job would otherwise run forever
 
     with coord.connect("memory://") as client:
         with pytest.raises(SystemExit):
             run(client, work)
         assert calls
-        assert client.range("job", prefix=True, count_only=True).count <= 1  # a periodic job records its run
+
+        # One key may remain, because a periodic job records its run.
+        assert client.range("job", prefix=True, count_only=True).count <= 1
 
 
 def test_long_running_asyncio_decorators_install_the_handler() -> None:

@@ -25,14 +25,14 @@ def test_calls_are_combined_in_one_transaction() -> None:
         .otherwise(ops.get("k"), Txn())
     )
     assert built.op == Txn(
-        (exists("a"), value("b") == "x", value("c") != "y"),
-        (
+        compares=(exists("a"), value("b") == "x", value("c") != "y"),
+        then=(
             ops.put("k", "v", lease=5, previous=True),
             ops.get("g/", prefix=True, limit=3),
             ops.delete("d", range_end="e", previous=True),
             ops.put("l"),
         ),
-        (ops.get("k"), Txn()),
+        otherwise=(ops.get("k"), Txn()),
     )
     assert repr(built) == "<TxnBuilder when=3 then=4 otherwise=2>"
 

@@ -36,7 +36,7 @@ def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
     box = Mailbox()
     for _ in range(1000):
         box.post()
-    assert [box.wait(0), box.wait(0)] == [True, False]
+    assert [box.wait(seconds=0), box.wait(seconds=0)] == [True, False]
 
 
 async def test_async_mailbox_wait_returns_whether_there_was_a_post() -> None:
@@ -44,19 +44,19 @@ async def test_async_mailbox_wait_returns_whether_there_was_a_post() -> None:
     box = AsyncMailbox()
     box.post()
     box.post()
-    assert [await box.wait(0), await box.wait(0), await box.wait(0.01)] == [True, False, False]
+    assert [await box.wait(seconds=0), await box.wait(seconds=0), await box.wait(seconds=0.01)] == [True, False, False]
 
 
 async def test_acquire_lock_respects_its_time_limit() -> None:
     """The first call takes the lock and keeps it, so the calls with limits of 0 s and 0.01 s give up."""
     lock = mutex()
-    assert [acquire_lock(lock), acquire_lock(lock, 0), acquire_lock(lock, 0.01)] == [True, False, False]
+    assert [acquire_lock(lock), acquire_lock(lock, seconds=0), acquire_lock(lock, seconds=0.01)] == [True, False, False]
 
     async_lock = async_mutex()
     results = [
         await async_acquire_lock(async_lock),
-        await async_acquire_lock(async_lock, 0),
-        await async_acquire_lock(async_lock, 0.01),
+        await async_acquire_lock(async_lock, seconds=0),
+        await async_acquire_lock(async_lock, seconds=0.01),
     ]
     assert results == [True, False, False]
 
@@ -66,7 +66,7 @@ def test_join_respects_its_time_limit() -> None:
     end = threading.Event()
     thread = threading.Thread(target=end.wait)
     thread.start()
-    assert not join(thread, 0)
+    assert not join(thread, timeout=0)
     end.set()
     assert join(thread)
 
@@ -82,7 +82,7 @@ async def test_a_lock_that_was_just_released_to_another_task_is_not_waited_for_w
     await asyncio.sleep(0)
 
     lock.release()  # `other` was woken and runs later
-    acquired = await async_acquire_lock(lock, 0.01)
+    acquired = await async_acquire_lock(lock, seconds=0.01)
     await other
     assert acquired is False
 
@@ -103,7 +103,7 @@ def test_a_timeout_that_expires_during_a_signal_handler_still_ends_the_wait() ->
     try:
         rescue.start()
         interrupt.start()
-        assert not box.wait(0.2)
+        assert not box.wait(seconds=0.2)
     finally:
         rescue.cancel()
         interrupt.join()
@@ -120,9 +120,8 @@ def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled(
 
     async def main() -> None:
         with no_threads():
-            kept, cancelled = (
-                asyncio.create_task(async_in_thread(calls.append, name)) for name in ("kept", "cancelled")
-            )
+            kept = asyncio.create_task(async_in_thread(calls.append, "kept"))
+            cancelled = asyncio.create_task(async_in_thread(calls.append, "cancelled"))
             await asyncio.sleep(0)
         cancelled.cancel()
         await kept
