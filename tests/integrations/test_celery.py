@@ -2,12 +2,12 @@
 
 Each scheduler stands for a beat process, and only the leader among them sends tasks. `tick()` is one step of beat's
 loop. It returns the seconds to sleep, which is 0 after it has sent a task. `RecordingScheduler` lists the tasks in
-`sent` instead of sending them, and has no such attribute before the first. Revoking all leases simulates the leader's
-death.
+`sent` instead of sending them. Revoking all leases simulates the leader's death.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
@@ -24,8 +24,10 @@ from tests.support.waiting import until
 class RecordingScheduler(Scheduler):
     """Records the tasks that it sent."""
 
+    sent: Sequence[str] = ()
+
     def send_task(self, name: str, *_: object, **__: object) -> None:
-        self.sent = [*getattr(self, "sent", []), name]
+        self.sent = [*self.sent, name]
 
 
 @pytest.mark.parametrize("utc", [True, False])
@@ -35,7 +37,7 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
     """
     app = Celery("shop", broker="memory://", set_as_current=False)
     yesterday = datetime.now(UTC) - timedelta(days=1, minutes=1)
-    daily = {"task": "report", "schedule": crontab("0", "0"), "last_run_at": yesterday}
+    daily = {"task": "report", "schedule": crontab(minute="0", hour="0"), "last_run_at": yesterday}
     app.conf.update(timezone="Asia/Tokyo", enable_utc=utc, beat_schedule={"daily": daily}, beat_max_loop_interval=1)
 
     with coord.connect("memory://") as client, coord.use_as_default(client):
@@ -49,7 +51,7 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
             client.lease.revoke(lease)
         second = RecordingScheduler(app)
         assert second.tick() > 0
-        assert not hasattr(second, "sent")
+        assert not second.sent
         assert second.get_schedule()["daily"].last_run_at == first.get_schedule()["daily"].last_run_at
 
         # Celery's own default task is still scheduled.
@@ -91,7 +93,7 @@ def test_beat_survives_server_failures(error, request_name, coord_client, monkey
 
     monkeypatch.setattr(type(coord_client._backend), request_name, fail_once)
     beat = RecordingScheduler(app)
-    until(lambda: beat.tick() is not None and hasattr(beat, "sent"), "a task is sent")
+    until(lambda: beat.tick() is not None and beat.sent, "a task is sent")
 
 
 def test_nothing_is_connected_to_show_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:

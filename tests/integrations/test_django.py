@@ -34,7 +34,7 @@ def test_startup_needs_no_server_but_deployment_does(monkeypatch):
 
 
 def test_a_server_in_each_process_is_reported():
-    """ "memory://" gives each worker a server of its own, so their locks would not exclude each other."""
+    """The URL "memory://" gives each worker a server of its own, so their locks would not exclude each other."""
     with override_settings(COORD={"url": "memory://"}):
         assert [warning.id for warning in check_server(None)] == ["coord.W001"]
 

@@ -79,9 +79,9 @@ def test_a_request_waits_for_the_end_of_the_previous_one(coord_client):
 
     with TestClient(app) as browser:
         with coord_client.lock("report"):
-            response = in_thread(lambda: browser.get("/"))
+            wait_for_response = in_thread(lambda: browser.get("/"))
             until(lambda: len(coord_client.lock("report").contenders()) == 2, "the request waits")
-        assert response().status_code == 200
+        assert wait_for_response().status_code == 200
 
 
 @pytest.mark.parametrize("path", ["/endpoint", "/stream"])
@@ -192,7 +192,8 @@ async def test_a_loss_fails_the_request_unless_the_response_is_complete(coord_cl
         with contextlib.nullcontext() if when == "background" else pytest.raises(coord.LockLost):
             await get(app, "/", sent.append)
 
-    assert sent[0]["status"] == (500 if when == "endpoint" else 200)
+    response_start = sent[0]
+    assert response_start["status"] == (500 if when == "endpoint" else 200)
     assert ("has sent its response, but its lock 'report' was lost" in caplog.text) == (when == "background")
 
 

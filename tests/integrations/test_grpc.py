@@ -23,7 +23,7 @@ import coord
 from coord.integrations.grpc import add_health, async_channel, channel
 from tests.integrations.ipv6 import has_ipv6
 from tests.support.authority import Authority
-from tests.support.waiting import in_thread, until
+from tests.support.waiting import PATIENCE, in_thread, until
 
 CHECK = "/grpc.health.v1.Health/Check"
 NOT_LISTENING = "127.0.0.1:1"
@@ -58,21 +58,21 @@ def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Cli
         """Block the first call until the test lets it respond."""
         first = not called.is_set()
         called.set()
-        return not first or may_respond.wait(20)
+        return not first or may_respond.wait(PATIENCE)
 
     with serving(ready=ready) as old, serving(ready=lambda: False) as new:
         registration = coord_client.register("orders", old).open()
         with channel("orders") as orders:
             check = orders.unary_unary(CHECK)
             slow = check.future(b"")
-            assert called.wait(20)
+            assert called.wait(PATIENCE)
 
             coord_client.register("orders", new).open()
             registration.close()
             until(lambda: check(b"") == NOT_SERVING, "the new instance gets the calls")
 
             may_respond.set()
-            assert slow.result(20) == SERVING
+            assert slow.result(PATIENCE) == SERVING
 
 
 def status_of(call: Any, **options: Any) -> Any:
@@ -142,12 +142,14 @@ def test_waiting_for_ready_follows_the_service(
         check = orders.unary_unary(CHECK)
         ready = grpc.channel_ready_future(cast("Any", orders))
         waiting = in_thread(lambda: check(b"", wait_for_ready=True))
+
+        # A second call gives up after 0.2 s. It times out, instead of failing because the instance is down.
         assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
         assert not ready.done()
 
         coord_client.register("orders", address).open()
         assert waiting() == SERVING
-        assert ready.result(20) is None
+        assert ready.result(PATIENCE) is None
 
 
 @pytest.fixture
@@ -166,12 +168,15 @@ async def test_waiting_for_ready_follows_the_service_in_asyncio(unregistered_add
         check = orders.unary_unary(CHECK)
         unary = check(b"", wait_for_ready=True)
         stream = orders.stream_stream(CHECK)(iter([b""]), wait_for_ready=True)
+
+        # A third call gives up after 0.2 s. It times out, instead of failing because the instance is down.
         with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
             await check(b"", wait_for_ready=True, timeout=0.2)
 
         async with client.register("orders", unregistered_address):
             await orders.channel_ready()
-            assert [await unary, *[response async for response in stream]] == [SERVING, SERVING]
+            assert await unary == SERVING
+            assert [response async for response in stream] == [SERVING]
 
 
 def test_options_reach_grpc(coord_client: coord.Client) -> None:

@@ -39,7 +39,7 @@ from tests.support.waiting import in_thread, until
 pytestmark = pytest.mark.slow  # they start many servers
 
 URL = "http://orders.coord.internal/7?all=yes"
-SAFE_URL = "https://orders.coord.internal/7"
+HTTPS_URL = "https://orders.coord.internal/7"
 TIMEOUTS = (httpx.TimeoutException, httpx2.TimeoutException, requests.Timeout, TimeoutError)
 FAILURES = (httpx.TransportError, httpx2.TransportError, requests.ConnectionError, aiohttp.ClientError)
 NOT_LISTENING = "127.0.0.1:1"
@@ -293,7 +293,8 @@ def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, m
         return discover(service)
 
     monkeypatch.setattr(coord, "discover", discover_together)
-    first, second = (in_thread(lambda: services.attempts("orders").address) for _ in range(2))
+    first = in_thread(lambda: services.attempts("orders").address)
+    second = in_thread(lambda: services.attempts("orders").address)
 
     assert first() == "a:1"
     assert second() == "a:1"
@@ -314,8 +315,8 @@ def test_an_instance_has_the_certificate_of_its_service(
         coord_client.register("bills", instance.address).open()
 
         with pytest.raises(FAILURES, match=r"not valid for 'bills\.coord\.internal'"):
-            send("POST", SAFE_URL.replace("orders", "bills"))
-        assert send("POST", SAFE_URL) == "ok"
+            send("POST", HTTPS_URL.replace("orders", "bills"))
+        assert send("POST", HTTPS_URL) == "ok"
         instance.shutdown()
 
 

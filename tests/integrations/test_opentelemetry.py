@@ -54,7 +54,7 @@ def test_calls_are_children_of_the_callers_span(tracer, spans):
 
 
 def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
-    """ "secret" is the key and the lock's name, and "xyzzy" the value. The span of the lock shows that something was
+    """The key and the lock's name are "secret", and the value is "xyzzy". The span of the lock shows that something was
     recorded.
     """
     with coord.connect("memory://") as client, client.lock("secret"):

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 import coord
 from coord.integrations.prometheus import install, write_targets
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -84,10 +84,11 @@ def test_the_file_follows_the_registry(tmp_path):
 
         with client.register("shop", "10.0.0.7:80", metadata={"version": "3"}), client.register("other", "10.0.0.8:80"):
             until(lambda: addresses() == [["10.0.0.7:80"]], "the instance")
-            assert json.loads(path.read_text())[0]["labels"]["__meta_coord_metadata_version"] == "3"
+            (group,) = json.loads(path.read_text())
+            assert group["labels"]["__meta_coord_metadata_version"] == "3"
 
         until(lambda: addresses() == [], "the instance has left")
 
     # Closing the client has ended `write_targets`.
-    writer.join(20)
+    writer.join(PATIENCE)
     assert not writer.is_alive()

@@ -1,12 +1,13 @@
 """`/ready` in FastAPI and Flask, on a server in this process. tests/e2e/integrations has real workers and signals.
 
-A worker is ready (200) once it has started working, and until it leaves. It is not ready (503) while its login or its
-registration is refused. A later outage of coord's server does not count, because it would take all replicas out of
-service together.
+A worker is ready (200) once it has started working, and until it leaves. It is not ready (503) while its first login
+or its registration is refused, or after a fatal error in its client. A later outage of coord's server does not count,
+because it would take all replicas out of service together.
 
 The `deployment` fixture has a server whose user "shop", with the password "secret", may use the namespace "shop/".
 `deployment.start()` starts a worker that logs in as that user and registers the service "orders". `worker.probe()`
-requests `/ready` and returns the status and the body, and `worker.status()` only the status.
+requests `/ready` and returns the status and the body, and `worker.status()` only the status. `worker.failures()` is
+the number of background failures in the body.
 """
 
 from __future__ import annotations
@@ -47,7 +48,12 @@ class Worker:
     call: Callable[[Callable[[], Any]], Any]
 
     def status(self) -> int:
-        return self.probe()[0]
+        status, _ = self.probe()
+        return status
+
+    def failures(self) -> Any:
+        _, body = self.probe()
+        return body["failures"]
 
 
 @dataclass
@@ -106,8 +112,8 @@ class Deployment:
         until(lambda: "is not ready" in self.caplog.text, "the refusal is logged")
         assert worker.status() == 503
 
-    def allow(self, prefix: str, access: Access = Access.READWRITE) -> None:
-        """Replace the user's permission for the namespace."""
+    def allow(self, prefix: str, *, access: Access = Access.READWRITE) -> None:
+        """Let the user access only this prefix, in place of the whole namespace."""
         self.root.auth.grant("shop", prefix, prefix=True, access=access)
         if prefix != "shop/":
             self.root.auth.revoke("shop", "shop/", prefix=True)
@@ -152,7 +158,9 @@ def several_workers(deployment: Deployment) -> None:
 
 
 def a_test_client_that_never_listens(deployment: Deployment) -> None:
-    """Nothing listens on port 1, so the service is never registered. The worker is ready all the same."""
+    """An address without a host is registered once the process listens on its port, which never happens here. The
+    worker is ready all the same.
+    """
     assert deployment.start(address=":1").status() == 200
     assert not deployment.registered()
 
@@ -172,6 +180,7 @@ def a_failing_health_check(deployment: Deployment) -> None:
 
 
 def a_wrong_password_that_becomes_right(deployment: Deployment) -> None:
+    """The worker logs in with "new", which the administrator only sets later."""
     deployment.shorten_first_probe()
     worker = deployment.start(service=None, password="new")
     deployment.assert_refused(worker)
@@ -181,6 +190,7 @@ def a_wrong_password_that_becomes_right(deployment: Deployment) -> None:
 
 
 def a_service_whose_password_becomes_right(deployment: Deployment) -> None:
+    """The worker logs in with "new", which the administrator only sets later. It also has a service to register."""
     deployment.shorten_first_probe()
     worker = deployment.start(password="new")
     until(lambda: worker.client.failures, "the registration is refused")
@@ -194,7 +204,7 @@ def a_service_whose_password_becomes_right(deployment: Deployment) -> None:
 def a_job_that_a_refused_start_has_ended(deployment: Deployment) -> None:
     """A consumer has ended because the password was wrong at the start.
 
-    The worker stays unready until it is stopped.
+    The worker stays unready, even with the right password, until that consumer is stopped.
     """
     deployment.shorten_first_probe()
     worker = deployment.start(password="new")
@@ -203,7 +213,7 @@ def a_job_that_a_refused_start_has_ended(deployment: Deployment) -> None:
     assert worker.status() == 503
 
     deployment.root.auth.change_password("shop", "new")
-    until(lambda: deployment.registered() and worker.probe()[1]["failures"] == 1, "only the job is left")
+    until(lambda: deployment.registered() and worker.failures() == 1, "only the job is left")
     assert worker.status() == 503
 
     handle.stop()
@@ -211,6 +221,10 @@ def a_job_that_a_refused_start_has_ended(deployment: Deployment) -> None:
 
 
 def a_job_that_a_start_without_permission_has_ended(deployment: Deployment) -> None:
+    """A consumer has ended because the user had no access to the namespace at the start.
+
+    The worker stays unready, even with the permission, until that consumer is stopped.
+    """
     deployment.shorten_first_probe()
     deployment.allow("other/")
     worker = deployment.start()
@@ -219,7 +233,7 @@ def a_job_that_a_start_without_permission_has_ended(deployment: Deployment) -> N
     until(lambda: "was refused, and will be retried" in deployment.caplog.text, "the registration is refused")
 
     deployment.allow("shop/")
-    until(lambda: deployment.registered() and worker.probe()[1]["failures"] == 1, "only the job is left")
+    until(lambda: deployment.registered() and worker.failures() == 1, "only the job is left")
     assert worker.status() == 503
 
     handle.stop()
@@ -256,7 +270,7 @@ def a_password_that_stays_wrong(deployment: Deployment) -> None:
     deployment.start(service=None, password="wrong").get("/another-page")
 
     until(lambda: len(pauses) >= 7, "seven logins are refused")
-    assert pauses[6] >= 30  # each one costs the server a slow hash
+    assert pauses[6] >= 30  # the seventh pause; each login costs the server a slow hash
 
 
 def a_forbidden_namespace(deployment: Deployment) -> None:
@@ -271,7 +285,8 @@ def a_user_with_few_keys_and_no_service(deployment: Deployment) -> None:
 
 
 def a_refused_first_registration(deployment: Deployment) -> None:
-    deployment.allow("shop/", Access.READ)
+    """The user may only read, so the login succeeds and the registration is refused."""
+    deployment.allow("shop/", access=Access.READ)
     worker = deployment.start()
     if deployment.framework == "flask":  # which does not wait for the registration
         until(lambda: worker.status() == 503, "it is refused")
@@ -284,9 +299,14 @@ def a_registration_that_is_refused_later(deployment: Deployment) -> None:
     (key,) = until(deployment.registered, "it is registered")
     assert worker.status() == 200
 
-    deployment.allow("shop/", Access.READ)
+    deployment.allow("shop/", access=Access.READ)
     deployment.root.delete(key.key)
-    until(lambda: worker.client._backend.keeper.check_keys() or worker.probe() == REFUSED, "it is refused")
+
+    def is_refused() -> bool:
+        worker.client._backend.keeper.check_keys()  # makes the client notice that its key is gone
+        return worker.probe() == REFUSED
+
+    until(is_refused, "it is refused")
 
 
 def the_server_is_down_at_the_start(deployment: Deployment) -> None:
@@ -340,11 +360,11 @@ def a_failed_worker(deployment: Deployment) -> None:
     deployment.allow("shop/coord/services/")
     worker = deployment.start()
     handle = coord.queue("forbidden").consume(print).start()  # in FastAPI, on the client for blocking code
-    until(lambda: not handle.running, "the worker fails")
+    until(lambda: not handle.running, "the consumer fails")
     assert worker.probe() == (200, {"ready": True, "coord": "connected", "failures": 1})
 
     handle.stop()
-    assert worker.probe()[1]["failures"] == 0
+    assert worker.failures() == 0
 
 
 def a_dead_keeper(deployment: Deployment) -> None:

@@ -64,10 +64,7 @@ def test_a_former_leader_is_refused(engine: Engine) -> None:
 
 
 def test_locks_do_not_affect_each_other(engine: Engine) -> None:
-    """ "stock" was acquired first, so it has the lower token.
-
-    Its write must not be refused because of the other lock's.
-    """
+    """The lock "stock" was acquired first, so it has the lower token. Its write must not be refused for that."""
     with coord.connect("memory://") as client, client.lock("stock") as older, client.lock("orders") as newer:
         write(engine, newer)
         write(engine, older)
