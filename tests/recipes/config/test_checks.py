@@ -13,7 +13,7 @@ from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum, IntFlag
 from functools import cache
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import pydantic
 import pytest
@@ -110,7 +110,12 @@ def process_of(model: Any) -> tuple[Layers, Any, list[str]]:
     return layers, json.loads(json.dumps(json_schema_of(model, schema))), paths
 
 
-def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
+class Verdicts(NamedTuple):
+    check_accepts: bool
+    process_accepts: bool
+
+
+def verdicts(model: Any, path: str, text: str) -> Verdicts:
     """Return whether the check and the process accept a value."""
     layers, schema, _ = process_of(model)
 
@@ -121,7 +126,7 @@ def verdicts(model: Any, path: str, text: str) -> tuple[bool, bool]:
             return False
         return True
 
-    return accepts(check_texts, [(schema, ["web"])]), accepts(layers.build)
+    return Verdicts(check_accepts=accepts(check_texts, [(schema, ["web"])]), process_accepts=accepts(layers.build))
 
 
 @settings(max_examples=300, deadline=None)
@@ -143,8 +148,8 @@ def test_input_that_a_model_converts_is_not_refused() -> None:
     _, _, paths = process_of(Converting)
     cases = [(path, text) for path in paths for text in WORDS]
 
-    # (False, True) means that the check refuses a value that the process accepts.
-    assert [case for case in cases if verdicts(Converting, *case) == (False, True)] == []
+    too_strict = Verdicts(check_accepts=False, process_accepts=True)
+    assert [(path, text) for path, text in cases if verdicts(Converting, path, text) == too_strict] == []
 
 
 @pytest.mark.parametrize(
@@ -160,7 +165,14 @@ def test_without_custom_code_the_check_agrees_with_the_process(model: Any, paths
     field, the check and the process must both accept it or both refuse it.
     """
     words = [text for text in WORDS if text not in ("nan", "1e999")]  # a Decimal may allow them
-    disagreements = [(path, text) for path in paths for text in words if len(set(verdicts(model, path, text))) > 1]
+
+    disagreements = []
+    for path in paths:
+        for text in words:
+            check_accepts, process_accepts = verdicts(model, path, text)
+            if check_accepts != process_accepts:
+                disagreements.append((path, text))
+
     assert disagreements == []
 
 
@@ -205,7 +217,10 @@ def test_unsupported_and_malformed_schemas_refuse_nothing(schema: Any) -> None:
     the pattern of the first case backtrack almost forever. The process "other" has published the number 5 as its
     schema. An empty result means no error and no warning.
     """
-    assert check_texts({"a": "a" * 50 + "!"}, [({"properties": {"a": schema}}, ["web"]), (5, ["other"])]) == []
+    texts = {"a": "a" * 50 + "!"}
+    published: list[Any] = [({"properties": {"a": schema}}, ["web"]), (5, ["other"])]
+
+    assert check_texts(texts, published) == []
 
 
 def test_unknown_fields_are_warned_about() -> None:
@@ -229,8 +244,9 @@ def test_a_rejection_names_the_field_and_quotes_no_value(texts: dict[str, str]) 
     with pytest.raises(ConfigInvalid) as rejection:
         build(Everything, **texts)
 
+    (field,) = texts
     text = describe_rejection(rejection.value, schema_of(Everything))
-    assert text.startswith(next(iter(texts)).replace("__", "/"))
+    assert text.startswith(field.replace("__", "/"))
     assert "hunter2" not in text
 
     # pydantic's message for an invalid UUID quotes the first wrong character.

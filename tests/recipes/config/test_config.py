@@ -1,11 +1,11 @@
-"""Reading a configuration: visible state, errors, the last-good-state file and callbacks. No network.
+"""Reading a configuration: visible state, errors, the last-good-state file and callbacks.
 
 `config(client)` is an unopened configuration at "/app/" with the model `Settings(level=0, name="")`, in which levels of
 100 and above are invalid. `server.server.put` writes directly to the store, as another program would. The store starts
 at revision 1, and each write adds one.
 
-No background task runs, so an open configuration sees such a write only when the test calls `catch_up`, which returns
-the resulting changes.
+The `client` fixture runs no background task. An open configuration therefore sees such a write only during its own
+update, or when the test calls `catch_up`, which returns the resulting changes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def server() -> Server:
 
 @pytest.fixture
 def client(server: Server) -> Client:
-    return Client(server, 1)
+    return Client(server, number=1)
 
 
 # --- reading
@@ -54,14 +54,17 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
         # Later changes arrive as events. "/apples" begins with "/app", but is not part of the configuration.
         server.server.put(b"/app/name", b"x")
         server.server.put(b"/apples", b"not ours")
-        assert catch_up(opened) == [ConfigChange(Settings(5), Settings(5, "x"), ("name",), 3)]
-        assert opened.current == Settings(5, "x")
+        changes = catch_up(opened)
+        assert changes == [
+            ConfigChange(old=Settings(level=5), new=Settings(level=5, name="x"), fields=("name",), revision=3)
+        ]
+        assert opened.current == Settings(level=5, name="x")
 
     assert "closed" in repr(opened)
 
 
 def test_an_update_without_changes_returns_immediately(server: Server, client: Client) -> None:
-    """An update waits until its revision is visible. One that changes nothing once waited for the store's latest
+    """An update waits until its revision is visible. One that changes nothing must not wait for the store's latest
     revision, which never arrives as an event if it belongs to an unrelated key such as "/others".
     """
     with config(client) as opened:
@@ -86,14 +89,14 @@ def test_an_invalid_state_is_reported_and_not_shown(
         # Levels of 100 and above are invalid.
         server.server.put(b"/app/level", b"100")
         (reported,) = catch_up(opened)
-        assert reported.old == Settings(5)
-        assert reported.new == Settings(5)
+        assert reported.old == Settings(level=5)
+        assert reported.new == Settings(level=5)
         assert reported.fields == ()
         assert str(reported.error) == "level is too large"
         assert opened.error is reported.error
         assert reported.error is not None
         assert reported.error.revision == 3
-        assert opened.current == Settings(5)
+        assert opened.current == Settings(level=5)
 
         server.server.put(b"/app/name", b"x")
         assert catch_up(opened) == [], "the same error is reported once"
@@ -112,7 +115,7 @@ def test_opening_fails_if_the_first_state_is_invalid(server: Server, client: Cli
     server.server.put(b"/app/level", b"100")
     with pytest.raises(ConfigInvalid, match="level is too large"), config(client):
         pass
-    assert client.hub.watchers == {}
+    assert client.hub.watchers == {}  # the client's open watches
 
 
 def test_unknown_keys_are_logged_once(server: Server, client: Client, caplog: pytest.LogCaptureFixture) -> None:
@@ -166,13 +169,13 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
     server.server.put(b"/app/level", b"100")  # invalid
 
     with config(client, cache_file=file) as opened:
-        assert opened.current == Settings(7)
+        assert opened.current == Settings(level=7)
         assert opened.stale is True
         assert str(opened.error) == "level is too large"
 
         opened.update({"level": 8})
         catch_up(opened)
-        assert opened.current == Settings(8)
+        assert opened.current == Settings(level=8)
         assert opened.stale is False
         assert opened.error is None
 
@@ -260,9 +263,8 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
         server.server.put(b"/app/level", b"100")
         catch_up(opened)
 
-        # Run the background task that calls `on_change`.
+        # Run the second background task, which calls `on_change` until the configuration is closed.
         _, run_callbacks = client.programs
-        # As if it had been opened on an invalid state, with a last-good-state file.
         run_blocking(run_callbacks(client))
 
     assert [change.new.level for change in reported] == [0, 2, 3]
@@ -291,7 +293,7 @@ class Flaky:
 def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is only one update. The callback raises in its first three calls, and handles the change in the fourth."""
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
-    reported = Flaky(3)
+    reported = Flaky(failures=3)
 
     with coord.connect("memory://") as client, client.config("app", on_change=reported) as opened:
         opened.update({"level": "debug"})
@@ -303,7 +305,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
 async def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
     """There is only one update. The callback raises in its first three calls, and handles the change in the fourth."""
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
-    reported = Flaky(3)
+    reported = Flaky(failures=3)
 
     async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
         await opened.update({"level": "debug"})
@@ -317,7 +319,7 @@ def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: py
     at 0.5 s and doubles up to 60 s, and the recurring error is logged once.
     """
     pending: PendingChange[int] = PendingChange("it")
-    pending.add([ConfigChange(1, 2, ("level",), 7)])
+    pending.add([ConfigChange(old=1, new=2, fields=("level",), revision=7)])
     now = 0.0
     pauses = []
 
@@ -332,9 +334,9 @@ def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: py
     assert len(caplog.records) == 1
 
     # A second change, from the value 2 to 3, is merged with the unhandled one from 1 to 2.
-    pending.add([ConfigChange(2, 3, ("name",), 8)])
+    pending.add([ConfigChange(old=2, new=3, fields=("name",), revision=8)])
     assert pending.delay(now) == 0, "a newer change is due at once"
-    assert pending.change == ConfigChange(1, 3, ("level", "name"), 8)
+    assert pending.change == ConfigChange(old=1, new=3, fields=("level", "name"), revision=8)
 
     pending.succeeded()
     assert pending.delay(now) is None

@@ -24,7 +24,7 @@ from tests.support.direct_backend import Sandbox
 
 @pytest.fixture
 def client() -> Client:
-    client = Client(Sandbox(), 1)
+    client = Client(Sandbox(), number=1)
     client.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"5"), Put(b"/app/name", b"production"))))
     return client
 
@@ -47,14 +47,16 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
     with config(client) as opened:
         lose_data(client)
         assert catch_up(opened) == []
-        assert opened.current == Settings(5, "production")
+        assert opened.current == Settings(level=5, name="production")
         assert lost_fields(opened) == ("level", "name")
 
+        # A kept field is not in the store, so there is nothing to remove.
         with pytest.raises(UsageError, match="name cannot be removed"):
             opened.update({"name": DEFAULT})
 
         # An update starts from the kept value, and stores only its own field.
-        assert opened.update(lambda now: {"level": now.level + 1}).new == Settings(6, "production")
+        change = opened.update(lambda now: {"level": now.level + 1})
+        assert change.new == Settings(level=6, name="production")
         assert stored(client.sandbox) == {"/app/level": b"6"}
         assert lost_fields(opened) == ("name",)
 
@@ -64,7 +66,7 @@ def test_new_values_are_laid_over_the_kept_ones(client: Client) -> None:
         catch_up(opened)
 
         opened.update({"level": DEFAULT})
-        assert opened.current == Settings(0, "production")
+        assert opened.current == Settings(level=0, name="production")
 
         # Storing the kept values again ends the error.
         opened.update_stored(opened.kept)
@@ -98,7 +100,8 @@ def test_a_stored_map_replaces_the_entries_that_are_kept(client: Client) -> None
         lose_data(client)
         catch_up(opened)
 
-        assert opened.update({"keys": {"new": 2}}).new["keys"] == opened.current["keys"] == {"new": 2}
+        change = opened.update({"keys": {"new": 2}})
+        assert change.new["keys"] == opened.current["keys"] == {"new": 2}
 
 
 def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
@@ -107,11 +110,12 @@ def test_losing_an_invalid_state_is_no_change(client: Client) -> None:
     """
     with config(client) as opened:
         client.sandbox.server.put(b"/app/level", b"eight")
-        assert catch_up(opened)[0].error is not None
+        (change,) = catch_up(opened)
+        assert change.error is not None
 
         lose_data(client)
         assert catch_up(opened) == []
-        assert opened.current == Settings(5, "production")
+        assert opened.current == Settings(level=5, name="production")
 
 
 def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
@@ -119,7 +123,7 @@ def test_an_update_waits_until_the_loss_has_been_read(client: Client) -> None:
     with config(client) as opened:
         lose_data(client)
         opened.update(lambda now: {"level": now.level + 1})
-        assert opened.current == Settings(6, "production")
+        assert opened.current == Settings(level=6, name="production")
 
 
 def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
@@ -132,7 +136,7 @@ def test_a_backup_with_values_is_applied_as_a_whole(client: Client) -> None:
         catch_up(opened)
 
         lose_data(client, Put(b"/app/level", b"4"))
-        assert [change.new for change in catch_up(opened)] == [Settings(4)]
+        assert [change.new for change in catch_up(opened)] == [Settings(level=4)]
         assert opened.error is None
 
 
@@ -144,7 +148,7 @@ def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Pa
         with config(client, cache_file=file) as opened:
             following: Any = opened._following
             opened._save_state(following)
-            assert opened.current == Settings(5, "production")
+            assert opened.current == Settings(level=5, name="production")
         assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
         lose_data(client)
 

@@ -69,11 +69,11 @@ def test_a_changed_copy_changes_only_the_fields_that_differ() -> None:
     stored.
     """
     current = Everything(whole=1)
-    assert changed({}, dataclasses.replace(current, whole=2), Everything, current) == {"whole": "2"}
+    assert changed({}, dataclasses.replace(current, whole=2), Everything, current=current) == {"whole": "2"}
 
     shown = Model.model_validate({"whole": 1})
     copied = shown.model_copy(update={"db": PydanticDb(port=2)})
-    assert changed({}, copied, Model, shown) == {"db/port": "2"}
+    assert changed({}, copied, Model, current=shown) == {"db/port": "2"}
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_higher_layers_take_precedence(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_a_layer_hides_values_that_conflict_with_it() -> None:
-    """The file and the store disagree about the shape of a field. The store wins, and only two records are merged."""
+    """The file and the store have the same fields. Two records are merged, and otherwise the store wins."""
     below = Layer("file", {"a": 1, "b/x": 1, "c/x": 1, "d": {}})
     stack = layers(dict, below)
 

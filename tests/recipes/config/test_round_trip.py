@@ -1,6 +1,6 @@
 """Any value that `update` accepts is read back unchanged by other processes.
 
-`config(Client(server, n), model)` is the configuration at "/app/" as client number n of an in-process server sees it.
+`config(Client(server, number=n), model)` is the configuration at "/app/" as one client of an in-process server sees it.
 `read_back(model, changes)` updates it with one client, and returns what a second one reads. `model_of` makes a model
 with the single field `value`. With `dict` as the model, only the defaults give the fields a type.
 """
@@ -73,8 +73,8 @@ def model_of(flavour: str, kind: Any) -> Any:
 def read_back(model: Any, changes: Any) -> Any:
     """Apply the changes with one client, and return the configuration that another client reads."""
     server = Sandbox()
-    config(Client(server, 1), model).update(changes)
-    with config(Client(server, 2), model) as reader:
+    config(Client(server, number=1), model).update(changes)
+    with config(Client(server, number=2), model) as reader:
         return reader.current
 
 
@@ -114,10 +114,10 @@ def test_a_map_is_replaced_and_a_path_changes_one_entry(model: Any, maps: list[d
     server = Sandbox()
 
     def read() -> Any:
-        with config(Client(server, 2), model, defaults={"value": {"revoked": None}}) as reader:
+        with config(Client(server, number=2), model, defaults={"value": {"revoked": None}}) as reader:
             return reader.current["value"] if model is dict else reader.current.value
 
-    writer = config(Client(server, 1), model)
+    writer = config(Client(server, number=1), model)
     for value in maps:
         writer.update({"value": value})
         assert read() == value
@@ -154,14 +154,15 @@ def test_setting_one_part_keeps_the_rest_of_the_default_of_the_model() -> None:
 @given(data=st.data())
 def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObject) -> None:
     """There is no model, so writer and reader know the field's type only from its default. None is allowed too."""
-    values = VALUES[data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))]
+    kind = data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))
+    values = VALUES[kind]
     value = data.draw(values | st.none())
 
     server = Sandbox()
     defaults = {"value": data.draw(values)}
 
-    config(Client(server, 1), dict, defaults=defaults).update({"value": value})
-    with config(Client(server, 2), dict, defaults=defaults) as reader:
+    config(Client(server, number=1), dict, defaults=defaults).update({"value": value})
+    with config(Client(server, number=2), dict, defaults=defaults) as reader:
         assert reader.current == {"value": value}
 
 
@@ -193,7 +194,7 @@ def test_text_is_parsed_as_the_type_of_the_default(
     else:
         monkeypatch.setenv("APP_VALUE", text)
 
-    reader = config(Client(server, 1), dict, defaults={"value": default}, env_prefix="APP_")
+    reader = config(Client(server, number=1), dict, defaults={"value": default}, env_prefix="APP_")
 
     if value is ConfigInvalid:
         with pytest.raises(ConfigInvalid, match=r"^value: Input should be"):
@@ -212,7 +213,7 @@ def test_the_error_for_a_typed_dict_says_what_to_import() -> None:
         level: int
 
     with pytest.raises(UsageError, match=r"use `typing_extensions\.TypedDict`"):
-        config(Client(Sandbox(), 1), Model)
+        config(Client(Sandbox(), number=1), Model)
 
 
 def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:
@@ -249,7 +250,7 @@ def test_an_invalid_value_is_not_stored(model: Any, value: Any) -> None:
     """The cases are a number below its minimum, an int for a strict bool, and an int for a str."""
     server = Sandbox()
     with pytest.raises(ConfigInvalid, match=r"^value: "):
-        config(Client(server, 1), model).update({"value": value})
+        config(Client(server, number=1), model).update({"value": value})
     assert stored(server) == {}
 
 

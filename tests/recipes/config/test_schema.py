@@ -106,16 +106,16 @@ def test_bytes_that_are_not_utf8_are_invalid() -> None:
 )
 def test_untyped_values_are_read_as_written(value: Any) -> None:
     """Without a type, strings that look like JSON, such as "5" and "true", must still come back as strings."""
-    text = encode(value, Leaf(), "x")
+    text = encode(value, Leaf(), path="x")
     assert decode(text, Leaf()) == value
     assert type(decode(text, Leaf())) is type(value)
 
 
 def test_plain_text_needs_no_quotes() -> None:
     """Only a string that would be read as JSON is quoted, and not even that if the field is known to be text."""
-    assert encode("debug", Leaf(), "x") == "debug"
-    assert encode("5", Leaf(), "x") == '"5"'
-    assert encode("5", Leaf(text=True), "x") == "5"
+    assert encode("debug", Leaf(), path="x") == "debug"
+    assert encode("5", Leaf(), path="x") == '"5"'
+    assert encode("5", Leaf(text=True), path="x") == "5"
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_values_that_cannot_be_stored_are_refused(leaf: Leaf, value: Any) -> Non
     be read back as None in an optional text field. The error begins with the field's name, "x".
     """
     with pytest.raises(UsageError, match=r"^x: "):
-        encode(value, leaf, "x")
+        encode(value, leaf, path="x")
 
 
 # --- models
@@ -273,6 +273,8 @@ def test_values_are_read_only() -> None:
     # Copies can be modified.
     for other in (copy.deepcopy(found), pickle.loads(pickle.dumps(found)), dict(found)):
         other["new"] = 1
+
+    # A read-only value can still be written as JSON, and freezing leaves a tuple equal.
     assert json.loads(json.dumps(found)) == found
     assert freeze({"a": (1,)}) == {"a": (1,)}
 
@@ -288,7 +290,7 @@ def test_a_record_may_be_one_json_object_and_keys_take_precedence() -> None:
 
 
 def test_a_value_with_fields_below_is_invalid() -> None:
-    """ "db" is stored as the number 5, so it cannot also be a record with the field "db/host"."""
+    """The field "db" is stored as the number 5, so it cannot also be a record with the field "db/host"."""
     with pytest.raises(ConfigInvalid, match="db/host is below"):
         build(dict, db="5", db__host="a")
 

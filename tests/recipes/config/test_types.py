@@ -74,7 +74,8 @@ def test_the_types_of_a_file_are_hints(client: coord.Client, file: Path) -> None
 
     for name, values in readings.items():
         for text, value in values.items():
-            assert repr(config.update_stored({name: text}).new[name]) == repr(value)
+            change = config.update_stored({name: text})
+            assert repr(change.new[name]) == repr(value)  # unlike `==`, this distinguishes False from 0
 
     # An update may also give a field another type.
     changed = config.update({"db/pin": "1234", "workers": "many", "debug": {"sql": True}}).new
@@ -96,9 +97,11 @@ def test_an_update_is_read_back_equal_or_refused(client: coord.Client, file: Pat
     for name in ("debug", "version", "workers", "since"):
         for value in values:
             try:
-                assert config.update({name: value}).new[name] == value
+                change = config.update({name: value})
             except UsageError:
                 refused.append((name, value))
+            else:
+                assert change.new[name] == value
 
     assert refused == [("debug", day), ("version", 8), ("version", 0.01), ("version", day), ("workers", day)]
     with pytest.raises(UsageError, match=r"db/pin: .* the file gives the field the type str"):
@@ -136,8 +139,8 @@ def test_defaults_take_precedence_over_hints(client: coord.Client, file: Path, m
 
 
 def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> None:
-    """ "1.10", "1" and "2" stay strings, because the aliases name string types. Paths reach into an aliased map or
-    record.
+    """The texts "1.10", "1" and "2" stay strings, because the aliases name string types. Paths reach into an aliased
+    map or record.
     """
     texts = {"name": "1.10", "level": "1", "labels/b": "2", "db/host": "db1", "tree/a": "{}"}
 
@@ -146,6 +149,7 @@ def test_an_alias_is_read_as_the_type_that_it_names(client: coord.Client) -> Non
         assert config.current == Aliased(name="1.10", level="1", labels={"a": "x", "b": "2"}, db=Db("db1", 2))
 
         # `check` tests texts against the schema that this process publishes. `level` is either "1" or "debug".
+        # It returns its warnings, such as for an unknown field, and raises for an invalid text.
         until(lambda: config.status().processes and not config.check(texts), "the schema is published")
         assert config.check({"level": '"1"'}) == ()
         with pytest.raises(ConfigInvalid):

@@ -3,11 +3,11 @@
 `config(client)` is an unopened configuration at "/app/" with the model `Settings(level=0, name="")`, in which levels of
 100 and above are invalid. `server.server` is the store itself, so a write to it is an edit from outside coord. It
 starts at revision 1, and each write adds one. `stored(server)` returns the configuration's keys. No background task
-runs: an open configuration sees the writes of others only after `catch_up`.
+runs: an open configuration sees the writes of others only after `catch_up` or an update of its own.
 
 An update reads the state, and then writes the fields and a history entry in one conditional transaction. After a lost
 response, it looks for its own entry to learn whether it was applied. Those tests replace `client._commit`, which sends
-each transaction, and run `new_update(client).apply(count_up)`, an update that adds 1 to the level.
+each transaction. Most of them run `new_update(client).apply(count_up)`, an update that adds 1 to the level.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def server() -> Server:
 
 @pytest.fixture
 def client(server: Server) -> Client:
-    return Client(server, 1)
+    return Client(server, number=1)
 
 
 # --- changing
@@ -61,7 +61,7 @@ def client(server: Server) -> Client:
 def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
     """One request reads the state and one writes it, whether or not the configuration is open."""
     change = config(client).update({"level": 5, "name": "x"})
-    assert change == ConfigChange(Settings(), Settings(5, "x"), ("level", "name"), 2)
+    assert change == ConfigChange(old=Settings(), new=Settings(level=5, name="x"), fields=("level", "name"), revision=2)
     assert len(client.requests) == 2
     assert stored(server) == {"/app/level": b"5", "/app/name": b"x"}
 
@@ -89,7 +89,7 @@ def test_a_field_called_timeout(server: Server, client: Client) -> None:
         slow.update(timeout=30, level=1)  # type: ignore[call-arg]  # fields are not keyword arguments
     assert stored(server) == {}
 
-    assert slow.update({"timeout": 30}, timeout=3).new == Slow(30)
+    assert slow.update({"timeout": 30}, timeout=3).new == Slow(timeout=30)
     assert config(client).update({"level": 1}, timeout=3).fields == ("level",)
 
 
@@ -97,7 +97,7 @@ def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: A
     """A lock named "/app/migrate" has its key below the configuration's prefix. That key has a lease, so it is neither
     read, logged as unknown, nor restored by a rollback. "/app/12/34" has no lease, and is an ordinary field.
     """
-    loose: Config[dict[str, Any]] = Config(client, "/app/", dict)
+    untyped: Config[dict[str, Any]] = Config(client, "/app/", dict)
 
     with config(client) as opened, Lock(client, "/app/migrate") as held:
         server.server.put(b"/app/12/34", b"a field, whatever it looks like")
@@ -105,13 +105,13 @@ def test_keys_of_a_lock_are_not_fields(server: Server, client: Client, caplog: A
         catch_up(opened)
         first = opened.update({"level": 1})
         assert first.fields == ("level",)
-        assert loose.update({"level": 2}).old == {"level": 1, "12": {"34": "a field, whatever it looks like"}}
+        assert untyped.update({"level": 2}).old == {"level": 1, "12": {"34": "a field, whatever it looks like"}}
 
         held.release()
         catch_up(opened)
         opened.update({"level": 3})
 
-    loose.rollback(first.revision)
+    untyped.rollback(first.revision)
     assert stored(server) == {"/app/level": b"1", "/app/12/34": b"a field, whatever it looks like"}
     assert "migrate" not in caplog.text
 
@@ -134,7 +134,7 @@ def test_a_changed_state_is_a_conflict(server: Server, client: Client) -> None:
         assert stored(server)["/app/level"] == b"1"
 
         catch_up(opened)
-        assert opened.update({"level": 2}).new == Settings(2, "other")
+        assert opened.update({"level": 2}).new == Settings(level=2, name="other")
 
 
 def test_a_conflict_between_reading_and_writing(server: Server, client: Client) -> None:
@@ -153,11 +153,13 @@ def test_a_function_is_called_again_after_a_conflict(server: Server, client: Cli
     """
     before_next_write(client, lambda: server.server.put(b"/app/level", b"10"))
     with config(client) as opened:
-        assert opened.update(lambda now: {"level": now.level + 1}).new.level == 11
+        change = opened.update(lambda now: {"level": now.level + 1})
+        assert change.new.level == 11
 
         catch_up(opened)
         before_next_write(client, lambda: server.server.put(b"/app/name", b"x"))
-        assert opened.update(lambda now: Settings(now.level + 1, now.name)).new == Settings(12, "x")
+        change = opened.update(lambda now: Settings(now.level + 1, now.name))
+        assert change.new == Settings(level=12, name="x")
 
 
 def before_next_write(client: Client, act: Callable[[], object]) -> None:
@@ -198,7 +200,7 @@ def test_default_uncovers_the_layer_below(server: Server, client: Client) -> Non
         opened.update({"level": 5})
         catch_up(opened)
 
-        assert opened.update({"level": DEFAULT}).new == Settings(3)
+        assert opened.update({"level": DEFAULT}).new == Settings(level=3)
         catch_up(opened)
         assert opened.origin("level") == "defaults"
 
@@ -216,11 +218,12 @@ def test_an_invalid_state_is_repaired_by_setting_the_field(server: Server, clien
     with pytest.raises(ConfigInvalid, match="not UTF-8"):
         config(client).update({"name": "x"})
 
-    assert config(client).update({"level": 1}).new == Settings(1)
+    assert config(client).update({"level": 1}).new == Settings(level=1)
 
     # The first entry records the edit from outside. "\udcff" is the byte 0xff, decoded with "surrogateescape".
     first, _ = config(client).history()
-    assert config(client).diff(first.revision)[0].before == "\udcff", "the history has the exact bytes"
+    difference = config(client).diff(first.revision)[0]
+    assert difference.before == "\udcff", "the history has the exact bytes"
 
 
 def test_large_states_are_one_transaction(server: Server, client: Client) -> None:
@@ -235,21 +238,21 @@ def test_large_states_are_one_transaction(server: Server, client: Client) -> Non
     # Another client deletes a field between the read and the write.
     before_next_write(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/f0200"),))))
 
-    # Only 60 fields can be compared, and this must be one of them. The retry then starts from the fallback 5.
+    # Only 60 fields can be compared, and this must be one of them. The retry finds it missing, and computes 5 + 1.
     change = opened.update(lambda now: {"f0200": now.get("f0200", 5) + 1})
     assert change.revision == 5
     assert change.new["f0200"] == 6, "a field that changes is always compared"
 
+    # A few operations need no group.
     assert group_operations((Put(b"a"),)) == (Put(b"a"),)
 
 
 def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> None:
-    """The name is deleted just before the write. The retry sees the default "", so the level becomes 0 + 5 and not 1 +
-    5.
-    """
+    """The name "x" is deleted just before the write. The retry sees the default "", whose length is 0."""
     config(client).update({"level": 1, "name": "x"})
     before_next_write(client, lambda: server.server.txn(Txn(then=(Delete(b"/app/name"),))))
-    assert config(client).update(lambda now: {"level": len(now.name) + 5}).new == Settings(5)
+    change = config(client).update(lambda now: {"level": len(now.name) + 5})
+    assert change.new == Settings(level=5)
 
 
 # --- lost responses
@@ -257,7 +260,8 @@ def test_a_deletion_by_others_is_a_conflict(server: Server, client: Client) -> N
 
 def new_update(client: Client, keep: int = 100) -> Update:
     """Return an update of "/app" with 20 s for its retries."""
-    return Update(key_ranges(), ChangeMetadata("me", "me", 0.0), keep, Retrier(client, client.now() + 20))
+    metadata = ChangeMetadata(id="me", author="me", time=0.0)
+    return Update(key_ranges(), metadata, keep, Retrier(client, deadline=client.now() + 20))
 
 
 def count_up(found: Any) -> dict[str, str]:
@@ -342,10 +346,13 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
     original = client._commit
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
+        # The first write is held back, and a new key gets in the way of its repetition.
         if request.writes and not late:
             late.append(request)
             server.server.put(b"/app/name", b"in the way")
             raise OutcomeUnknown("connection lost")
+
+        # A different write is the update's new try. The held one overtakes it.
         if request.writes and len(late) == 1 and request != late[0]:
             server.server.txn(Txn(then=(Delete(b"/app/name"),)))
             assert server.server.txn(late[0]).succeeded
@@ -354,16 +361,17 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
 
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
 
-    assert run_blocking(new_update(client).apply(count_up)).after == {"level": "1"}
+    written = run_blocking(new_update(client).apply(count_up))
 
+    assert written.after == {"level": "1"}
     assert stored(server) == {"/app/level": b"1"}
-    assert len(run_blocking(read_history(client, key_ranges(), None))) == 1
+    assert len(run_blocking(read_history(client, key_ranges(), deadline=None))) == 1
 
 
 @pytest.mark.parametrize("failure", [RequestRefused("no space", code=8), None])
 def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client, failure: Any) -> None:
-    """The first write may have been applied, so a later refusal or timeout must not suggest that
-    nothing was written.
+    """The first write may have been applied, so a later refusal or timeout must not suggest that nothing was written.
+    With `failure=None`, every response is lost until the timeout.
     """
 
     async def commit(request: Txn, *, deadline: float | None) -> Any:
@@ -428,21 +436,21 @@ def test_history_diff_and_rollback(server: Server, client: Client) -> None:
     ]
     assert [dict(entry.texts) for entry in found[:2]] == [{"level": "1"}, {"level": "2", "name": "a"}]
 
-    assert [(change.field, change.before, change.after) for change in opened.diff(2, 3)] == [
+    assert [(change.field, change.before, change.after) for change in opened.diff(before=2, after=3)] == [
         ("level", "1", "2"),
         ("name", None, "a"),
     ]
-    assert opened.diff(6) == ()
+    assert opened.diff(before=6) == ()
 
     # A rollback stores the state of that revision as a new change.
-    change = opened.rollback(3)
-    assert change.new == Settings(2, "a")
+    change = opened.rollback(revision=3)
+    assert change.new == Settings(level=2, name="a")
     assert change.revision == 7
     assert stored(server) == {"/app/level": b"2", "/app/name": b"a"}
 
-    assert opened.rollback(2).new == Settings(1)
+    assert opened.rollback(revision=2).new == Settings(level=1)
     assert stored(server) == {"/app/level": b"1"}
-    assert opened.rollback(2).fields == ()
+    assert opened.rollback(revision=2).fields == ()
 
 
 def test_unknown_revisions_are_refused(client: Client) -> None:
@@ -494,7 +502,7 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
     opened.update({"level": 1})
 
     (entry,) = opened.history()
-    assert {entry} == set(opened.history())
+    assert {entry} == set(opened.history())  # entries are hashable
     assert sorted(server.server.keys(history)) == [
         history + key for key in (b"", b"0000000000000007", b"0000000000000008", b"x")
     ]
@@ -515,7 +523,7 @@ def test_a_rollout_in_an_old_history_entry_is_not_a_field() -> None:
     """
     entry = parse_entry(KeyValue(b"k", b'{"state":{"a/b":"1","/rollout":"{}"},"changed":[],"author":"","time":0}'))
     assert entry is not None
-    assert entry == HistoryEntry(0, 0.0, "", (), {"a/b": "1"})
+    assert entry == HistoryEntry(revision=0, time=0.0, author="", changed=(), texts={"a/b": "1"})
 
 
 @pytest.mark.parametrize("prefix", ["", "/", "coord", "coord/x", b"//"])
@@ -535,7 +543,7 @@ def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
     """A tool without a model edits the raw texts. With `if_revision`, only the first of two edits of the same state
     succeeds.
     """
-    tool: Config[dict[str, Any]] = Config(Client(Sandbox(), 1), "/app/", author="console")
+    tool: Config[dict[str, Any]] = Config(Client(Sandbox(), number=1), "/app/", author="console")
     tool.update_stored({"workers": "4", "level": "info"})
     seen = tool.stored()
 
