@@ -10,6 +10,13 @@ from tests.support.direct_backend import Sandbox
 
 ROOT = b"coord/queues/mail/"
 
+# For `lose_responses`: whether the write whose response is lost takes effect.
+APPLIED = True
+NOT_APPLIED = False
+
+PAST_CALL_TIMEOUT = 6
+"""Seconds after which a call with the client's timeout of 5 s has timed out."""
+
 
 def mail_queue(sandbox: Sandbox, *items: object, **options: Any) -> Queue:
     """Return the queue "mail" of a new client, after enqueuing these items."""

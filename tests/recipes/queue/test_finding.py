@@ -34,8 +34,9 @@ def test_a_job_that_has_not_moved_is_found_without_a_scan(
     mail = Queue[str](client, "mail")
     ids = [mail.put("alone", **options), *mail.put_many(["in", "a batch"], **options)]
 
+    find = getattr(mail, method)
     for job_id in ids:
-        assert getattr(mail, method)(job_id)
+        assert find(job_id)
     assert not has_scanned(client)
 
 
@@ -46,7 +47,8 @@ def test_a_job_that_has_moved_is_found(sandbox: Sandbox, method: str) -> None:
     job_id = mail.put("x", priority=0)
     mail.take().nack(delay="1h")
 
-    assert getattr(mail, method)(job_id)
+    find = getattr(mail, method)
+    assert find(job_id)
 
 
 @each_method
@@ -57,7 +59,8 @@ def test_a_job_whose_content_does_not_name_its_key_is_found(sandbox: Sandbox, me
     content_of_1_3 = Content(b"x", {"type": "text"})
     sandbox.server.put(QueueKeys("mail").job_key(job_id), content_of_1_3.encode())
 
-    assert getattr(mail, method)(job_id)
+    find = getattr(mail, method)
+    assert find(job_id)
 
 
 @pytest.mark.parametrize("method", ["job", "discard", "cancel", "revive", "wait"])
@@ -74,7 +77,8 @@ def test_an_empty_id_is_only_unknown(sandbox: Sandbox, method: str) -> None:
     """An empty ID is no `UsageError`. Each method returns None or False, as for any job that does not exist."""
     mail = Queue[str](sandbox.client(), "mail")
 
-    assert not getattr(mail, method)("")
+    find = getattr(mail, method)
+    assert not find("")
 
 
 @pytest.mark.parametrize("timeout", [0, 60])

@@ -60,7 +60,7 @@ def test_put_refuses_what_would_not_arrive_unchanged(sandbox: Sandbox) -> None:
 
 def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
     # Another producer has enqueued an item that is not a valid Mail. The consumer skips it.
-    newer = mail_queue(sandbox, {"to": ["secret"]})
+    untyped = mail_queue(sandbox, {"to": ["secret"]})
     mail = Queue(sandbox.client(), "mail", model=Mail)
     mail.put(MAIL)
 
@@ -76,4 +76,4 @@ def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: p
 
     # After the backoff, a consumer without the model still gets it.
     sandbox.clock.advance(2)
-    assert drain(newer) == [{"to": ["secret"]}]
+    assert drain(untyped) == [{"to": ["secret"]}]

@@ -24,7 +24,7 @@ from coord import Queue, aio
 from coord.errors import CallTimeout, JobLost, NotOwner, OutcomeUnknown, QueueEmpty, UsageError
 from coord.ops import Txn
 from tests.recipes.faults import lose_responses
-from tests.recipes.queue.helpers import ROOT, drain, mail_queue
+from tests.recipes.queue.helpers import APPLIED, NOT_APPLIED, PAST_CALL_TIMEOUT, ROOT, drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
 
@@ -54,7 +54,7 @@ def test_a_delayed_nack_keeps_the_position(sandbox: Sandbox) -> None:
     mail = mail_queue(sandbox, 0, 1, 2)
 
     mail.take().nack(delay=30)
-    assert drain(mail, 1) == [1]
+    assert drain(mail, limit=1) == [1]
 
     sandbox.clock.advance(31)
     assert drain(mail) == [0, 2]
@@ -101,12 +101,12 @@ def test_ack_and_nack_can_be_retried_after_an_unknown_outcome(sandbox: Sandbox, 
     settle = getattr(mail.take(), method)
 
     # The write is applied, but its response is lost and the call's timeout passes.
-    lose_responses(sandbox.clients[0], True, then=lambda: sandbox.clock.advance(6))
+    lose_responses(sandbox.clients[0], APPLIED, then=lambda: sandbox.clock.advance(PAST_CALL_TIMEOUT))
     with pytest.raises(OutcomeUnknown):
         settle()
 
     settle()
-    assert mail.depth().total == (method == "nack")  # only a nack leaves the job in the queue
+    assert mail.depth().total == (1 if method == "nack" else 0)  # only a nack leaves the job in the queue
 
 
 def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(sandbox: Sandbox) -> None:
@@ -117,7 +117,7 @@ def test_an_ack_that_was_lost_does_not_succeed_once_the_claim_is_gone(sandbox: S
     job = mail.take()
 
     # The write never arrives, and the lease is revoked before the retry.
-    lose_responses(sandbox.clients[0], False, then=lambda: sandbox.server.revoke(job.lease))
+    lose_responses(sandbox.clients[0], NOT_APPLIED, then=lambda: sandbox.server.revoke(job.lease))
     with pytest.raises(JobLost):
         job.ack()
 
@@ -133,9 +133,9 @@ def test_dead_jobs_can_be_revived_or_discarded(sandbox: Sandbox) -> None:
     sandbox.server.revoke(job.lease)
     sandbox.clients[0].lose()
 
-    # This take notices the lost consumer. `join(0)` would raise if dead jobs counted as unfinished.
+    # This take notices the lost consumer. `join(timeout=0)` would raise if dead jobs counted as unfinished.
     assert drain(mail) == []
-    mail.join(0)
+    mail.join(timeout=0)
 
     first, second = mail.dead()
     assert first.value == b"a"
@@ -181,18 +181,24 @@ def test_a_nack_without_retry_succeeds_only_if_the_job_is_dead(sandbox: Sandbox,
     with contextlib.nullcontext() if applied else pytest.raises(JobLost):
         job.nack(retry=False)
 
-    assert len(mail.dead()) == applied
+    assert len(mail.dead()) == (1 if applied else 0)
 
 
 def test_discard_leaves_only_a_running_job_alone(sandbox: Sandbox) -> None:
     """One job is running, one has lost its consumer, one is ready and one is delayed. The fifth ID does not exist."""
     mail = mail_queue(sandbox)
-    ids = [*mail.put_many(["running", "orphaned", "waiting"]), mail.put("delayed", delay=60), "unknown"]
+    running, orphaned, waiting = mail.put_many(["running", "orphaned", "waiting"])
+    delayed = mail.put("delayed", delay=60)
 
     with mail.take():
         orphan = Queue(sandbox.client(), "mail").take()
         sandbox.server.revoke(orphan.lease)
-        assert [mail.discard(job_id) for job_id in ids] == [False, True, True, True, False]
+
+        assert mail.discard(running) is False
+        assert mail.discard(orphaned) is True
+        assert mail.discard(waiting) is True
+        assert mail.discard(delayed) is True
+        assert mail.discard("unknown") is False
 
     orphan.release()
     assert sandbox.server.keys(ROOT + b"jobs/") == []
@@ -209,7 +215,7 @@ def test_discard_of_a_dead_job_survives_a_lost_response(sandbox: Sandbox) -> Non
     mail.take().nack(delay=0)
 
     # The deletion is applied, but its response is lost.
-    lose_responses(sandbox.clients[0], True)
+    lose_responses(sandbox.clients[0], APPLIED)
     assert mail.discard(job_id)
 
 
@@ -221,7 +227,7 @@ def test_discard_does_not_claim_a_dead_job_that_may_have_been_revived(sandbox: S
     other.take().nack(retry=False)
 
     # The request never arrives. Before the retry, another client revives the job and completes it.
-    lose_responses(sandbox.clients[0], False, then=lambda: (other.revive(job_id), drain(other)))
+    lose_responses(sandbox.clients[0], NOT_APPLIED, then=lambda: (other.revive(job_id), drain(other)))
     with pytest.raises(OutcomeUnknown):
         mail.discard(job_id)
 
@@ -233,7 +239,7 @@ def test_discard_does_not_claim_a_job_that_may_have_run(sandbox: Sandbox) -> Non
     job_id = mail.put("x")
 
     # The request never arrives. Before the retry, another client completes the job.
-    lose_responses(sandbox.clients[0], False, then=lambda: drain(other))
+    lose_responses(sandbox.clients[0], NOT_APPLIED, then=lambda: drain(other))
     with pytest.raises(OutcomeUnknown):
         mail.discard(job_id)
 
@@ -276,13 +282,16 @@ def test_a_unique_key_is_held_until_its_job_ends(sandbox: Sandbox, end: str) -> 
     # End the job. This is the second of its two attempts, so a nack or a loss makes it dead.
     if end == "loss":
         lose_consumer(sandbox, mail)
-    elif end in ("ack", "nack"):
-        getattr(mail.take(), end)()
+    elif end == "ack":
+        mail.take().ack()
+    elif end == "nack":
+        mail.take().nack()
     elif end == "purge":
         assert mail.purge()
     else:
         assert mail.discard(first)
 
+    # The take in `drain` is what notices a lost consumer.
     assert drain(mail) == []
     assert sandbox.server.keys(ROOT + b"unique/") == []
 
@@ -298,9 +307,13 @@ def test_a_dead_job_needs_its_unique_key_to_be_revived(sandbox: Sandbox) -> None
         mail.take().nack(retry=False)
 
     # Both are dead. Once the first is revived, it holds the key.
-    assert [mail.revive(job_id) for job_id in ids] == [True, False]
-    assert mail.discard(ids[1])
-    assert mail.put("third", unique_key="k") == ids[0]
+    first, second = ids
+    assert mail.revive(first) is True
+    assert mail.revive(second) is False
+
+    # Discarding the second must not free the key, so a put still returns the ID of the first.
+    assert mail.discard(second)
+    assert mail.put("third", unique_key="k") == first
 
 
 def fail(mail: Queue, error: BaseException) -> None:
@@ -339,7 +352,7 @@ def test_by_default_a_job_backs_off_and_is_dead_after_20_attempts(sandbox: Sandb
     ("backoff", "expected"),
     [
         ("30s", [30, 30]),
-        (tenacity.wait_incrementing(5, 10), [5, 15]),
+        (tenacity.wait_incrementing(start=5, increment=10), [5, 15]),
         (lambda attempts, error: 7 * attempts * isinstance(error, KeyError), [7, 14]),
     ],
 )
@@ -373,7 +386,7 @@ def test_only_three_interruptions_are_free(sandbox: Sandbox, interruption: BaseE
         assert mail.dead() == []
         fail(mail, interruption)
 
-    # A group that also contains an ordinary error counts immediately.
+    # The second job gets a group that also contains an ordinary error, which counts immediately.
     fail(mail, BaseExceptionGroup("", [KeyError(), interruption]))
     assert [(job.value, job.attempts) for job in mail.dead()] == [(b"first", 1), (b"second", 1)]
 
@@ -397,7 +410,8 @@ def test_a_job_keeps_its_last_three_failures(sandbox: Sandbox) -> None:
     assert info is not None
 
     third, fourth, crash = info.failures
-    assert [third.error[:20], fourth.error[:20]] == ["ValueError: number 3", "ValueError: number 4"]
+    assert third.error.startswith("ValueError: number 3")
+    assert fourth.error.startswith("ValueError: number 4")
     assert fourth.attempt == 4
 
     # The revival has reset the count of attempts.
@@ -424,7 +438,7 @@ def test_a_take_that_times_out_is_neither_an_attempt_nor_an_interruption(sandbox
 
     # Each claim is applied, but its response is lost and the timeout passes.
     for _ in range(5):
-        lose_responses(sandbox.clients[0], True, then=lambda: sandbox.clock.advance(3))
+        lose_responses(sandbox.clients[0], APPLIED, then=lambda: sandbox.clock.advance(3))
         with pytest.raises((QueueEmpty, CallTimeout)):
             mail.take(timeout=2)
 
@@ -467,7 +481,7 @@ def test_an_interrupted_take_does_not_count_as_an_attempt(sandbox: Sandbox) -> N
     mail = mail_queue(sandbox, "x", max_attempts=1)
 
     # The claim is applied, and the interrupt arrives instead of its response.
-    lose_responses(sandbox.clients[0], True, then=interrupt)
+    lose_responses(sandbox.clients[0], APPLIED, then=interrupt)
     with pytest.raises(KeyboardInterrupt):
         mail.take()
 

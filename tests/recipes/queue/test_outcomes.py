@@ -58,20 +58,30 @@ class Case(NamedTuple):
 RETRIED = "WARNING will be retried"
 DEAD = "ERROR is dead"
 CASES = {
-    "returns": Case(handler(), None),
-    "raises": Case(handler(error=KeyError), ("delayed", 1, "KeyError"), RETRIED, KeyError),
-    "raises in its last attempt": Case(handler(error=KeyError), ("dead", 1, "KeyError"), DEAD, KeyError, 1),
-    "exits": Case(handler(error=SystemExit), ("ready", 0, ""), raised=SystemExit),
-    "is cancelled": Case(handler(error=asyncio.CancelledError), ("ready", 0, ""), raised=asyncio.CancelledError),
-    "acks": Case(handler("ack"), None),
-    "acks and raises": Case(handler("ack", KeyError), None, raised=KeyError),
-    "nacks": Case(handler("nack"), ("delayed", 1, "rejected"), RETRIED),
-    "nacks and raises": Case(handler("nack", KeyError), ("delayed", 1, "rejected"), RETRIED, KeyError),
-    "nacks without retry": Case(handler("nack", retry=False), ("dead", 1, "rejected"), DEAD),
-    "fails to ack": Case(refused("ack"), None),
-    "fails to nack": Case(refused("nack"), ("delayed", 1, "UsageError"), RETRIED, UsageError),
-    "releases": Case(handler("release"), ("dead", 1, "the consumer was lost"), DEAD, max_attempts=1),
-    "times out": Case(handler("extend", visibility_timeout=0), ("dead", 1, "TimeoutError"), DEAD, JobLost, 1),
+    "returns": Case(handler(), stored=None),
+    "raises": Case(handler(error=KeyError), stored=("delayed", 1, "KeyError"), logged=RETRIED, raised=KeyError),
+    "raises in its last attempt": Case(
+        handler(error=KeyError), stored=("dead", 1, "KeyError"), logged=DEAD, raised=KeyError, max_attempts=1
+    ),
+    "exits": Case(handler(error=SystemExit), stored=("ready", 0, ""), raised=SystemExit),
+    "is cancelled": Case(handler(error=asyncio.CancelledError), stored=("ready", 0, ""), raised=asyncio.CancelledError),
+    "acks": Case(handler("ack"), stored=None),
+    "acks and raises": Case(handler("ack", KeyError), stored=None, raised=KeyError),
+    "nacks": Case(handler("nack"), stored=("delayed", 1, "rejected"), logged=RETRIED),
+    "nacks and raises": Case(
+        handler("nack", KeyError), stored=("delayed", 1, "rejected"), logged=RETRIED, raised=KeyError
+    ),
+    "nacks without retry": Case(handler("nack", retry=False), stored=("dead", 1, "rejected"), logged=DEAD),
+    "fails to ack": Case(refused("ack"), stored=None),
+    "fails to nack": Case(refused("nack"), stored=("delayed", 1, "UsageError"), logged=RETRIED, raised=UsageError),
+    "releases": Case(handler("release"), stored=("dead", 1, "the consumer was lost"), logged=DEAD, max_attempts=1),
+    "times out": Case(
+        handler("extend", visibility_timeout=0),
+        stored=("dead", 1, "TimeoutError"),
+        logged=DEAD,
+        raised=JobLost,
+        max_attempts=1,
+    ),
 }
 
 
@@ -123,6 +133,23 @@ async def in_async_block(queue: coord.aio.Queue, handle: Handler) -> type[BaseEx
     return None
 
 
+def stored_state(queue: coord.Queue, job_id: str) -> tuple[str, int, str] | None:
+    """Return a job's state, its attempts, and its reason up to the colon. Return None if the job is gone."""
+    job = queue.job(job_id)
+    if job is None:
+        return None
+    reason, _, _ = job.reason.partition(":")
+    return job.state.value, job.attempts, reason
+
+
+def logged_fates(caplog: pytest.LogCaptureFixture) -> str:
+    """Return what the log says about failed jobs, such as "WARNING will be retried", separated by commas."""
+    fates = ("will be retried", "is dead")
+    return ", ".join(
+        f"{record.levelname} {fate}" for record in caplog.records for fate in fates if fate in record.getMessage()
+    )
+
+
 @pytest.fixture(scope="module")
 def client() -> Iterator[coord.Client]:
     with coord.connect("memory://") as client:
@@ -157,15 +184,10 @@ def test_outcome(client: coord.Client, caplog: pytest.LogCaptureFixture, name: s
 
     # Only a worker records a timeout as such. After a block, it looks like the loss of the consumer.
     expected = ("dead", 1, "the consumer was lost") if is_block and name == "times out" else case.stored
-    job = queue.job(job_id)
-    assert (job and (job.state.value, job.attempts, job.reason.partition(":")[0])) == expected
+    assert stored_state(queue, job_id) == expected
     assert raised is (case.raised if is_block else None)
 
-    fates = ("will be retried", "is dead")
-    logged = [
-        f"{record.levelname} {fate}" for record in caplog.records for fate in fates if fate in record.getMessage()
-    ]
-    assert ", ".join(logged) == case.logged
+    assert logged_fates(caplog) == case.logged
 
     if not is_block and case.raised not in (None, JobLost):  # a worker has no caller to raise it to
         assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [case.raised]

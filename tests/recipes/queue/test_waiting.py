@@ -19,7 +19,7 @@ from coord.errors import JobLost, JobNotFound, OutcomeUnknown, WaitTimeout
 from coord.ops import Get, Txn
 from coord.recipes.queue import producer
 from tests.recipes.faults import lose_responses
-from tests.recipes.queue.helpers import drain, mail_queue
+from tests.recipes.queue.helpers import APPLIED, NOT_APPLIED, drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
 
@@ -51,8 +51,8 @@ def test_waiting_neither_polls_nor_writes(sandbox: Sandbox) -> None:
 
 
 def test_an_outcome_is_known_until_its_end_is_compacted(sandbox: Sandbox) -> None:
-    """ "early" ends before the compaction and "late" after it. The former is then as unknown as an ID that never
-    existed.
+    """The job "early" ends before the compaction, and "late" after it. The former is then as unknown as an ID that
+    never existed.
     """
     mail = mail_queue(sandbox)
     early, late = mail.put_many(["early", "late"])
@@ -75,7 +75,10 @@ def test_a_job_with_a_count_in_its_id_can_be_awaited_while_it_exists(
     completed while `wait` is blocked, and its outcome must be found all the same.
     """
     new_entries = producer._new_entries
-    monkeypatch.setattr(producer, "_new_entries", lambda job, receipt, _, slot: new_entries(job, receipt, 1, slot))
+    count = 1
+    monkeypatch.setattr(
+        producer, "_new_entries", lambda job, receipt, _revision, slot: new_entries(job, receipt, count, slot)
+    )
     mail = mail_queue(sandbox)
     waiter = mail_queue(sandbox)
     job_id = mail.put("as coord 1.2 would")
@@ -128,8 +131,10 @@ def test_looking_for_a_job_survives_a_compaction(
         return await read(request, deadline=deadline)
 
     monkeypatch.setattr(sandbox.clients[0], "range", read_after_compaction)
-    assert getattr(mail, method)(job_id)
-    assert not compactions
+    find = getattr(mail, method)
+
+    assert find(job_id)
+    assert not compactions  # both have happened
 
 
 def test_an_ack_does_not_guess_whether_a_cancellation_has_won(sandbox: Sandbox) -> None:
@@ -146,20 +151,20 @@ def test_an_ack_does_not_guess_whether_a_cancellation_has_won(sandbox: Sandbox) 
 
     # The ack is applied, but its response is lost, and the history that could tell is compacted.
     job = mail.take()
-    lose_responses(client, True, then=cancel_another_and_compact)
+    lose_responses(client, APPLIED, then=cancel_another_and_compact)
     with pytest.raises(OutcomeUnknown):
         job.ack()
     job.release()
 
-    # A retry that succeeds needs no history.
+    # The ack never arrives, and its retry succeeds. That write is the last request, because no history is needed.
     job = mail.take()
-    lose_responses(client, False, then=cancel_another_and_compact)
+    lose_responses(client, NOT_APPLIED, then=cancel_another_and_compact)
     job.ack()
     assert isinstance(client.requests[-1], Txn)
     assert client.requests[-1].writes
 
     # The ack never arrives, and the job is cancelled before the retry.
     job = mail.take()
-    lose_responses(client, False, then=lambda: other.cancel(job.id))
+    lose_responses(client, NOT_APPLIED, then=lambda: other.cancel(job.id))
     with pytest.raises(JobLost):
         job.ack()

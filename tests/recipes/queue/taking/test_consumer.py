@@ -27,7 +27,8 @@ def test_each_job_of_an_applied_claim_is_delivered_once(monkeypatch: pytest.Monk
 
         async def through_proxy(self: Any, request: Txn, **options: Any) -> Any:
             """Apply the first claim, and then either fail with an error or apply it a second time."""
-            if faults and "/taken/job/" in repr(request.then) and request.writes:
+            is_claim = "/taken/job/" in repr(request.then) and request.writes
+            if faults and is_claim:
                 faults.clear()
                 await commit(self, request, **options)
                 if fault == "the response is too large":
@@ -39,7 +40,7 @@ def test_each_job_of_an_applied_claim_is_delivered_once(monkeypatch: pytest.Monk
         monkeypatch.setattr(backend_type, "_commit_repeatable", through_proxy)
 
         mail.consume(lambda job: runs.append((job.item, job.attempts)), concurrency=4).start()
-        mail.join(PATIENCE)
+        mail.join(timeout=PATIENCE)
 
     # The fault was injected.
     assert not faults

@@ -1,13 +1,13 @@
 """When a worker on etcd watches the queue, and when it reads it.
 
 Reading a queue is expensive on etcd. A worker therefore reads its *page*, the first jobs, once, and then keeps it up to
-date from watch events. It reads again only if it cannot trust the watch. Idle consumers wait in a *line*, and only the
-first of them reacts to new jobs. The others check that it leaves no job waiting for 1.5 s.
+date from watch events. It reads again about once a minute, and whenever it cannot rely on the watch. Idle consumers
+wait in a *line*, and only the first reacts to new jobs. The others check that it leaves no job waiting for 1.5 s.
 
-The `worker` fixture takes jobs step by step on a simulated clock. `worker.run(n)` takes and acknowledges n jobs, and
+The `worker` fixture takes jobs step by step on a simulated clock. `worker.run(jobs=1)` takes and acknowledges jobs, and
 returns their items. `worker.other` is the same queue in another client, `worker.reads` counts the reads, and
-`worker.stall()` silently stops all watch events. Of `worker.client`, `hub.watchers` are the open watches, and
-`while_waiting` is a list of actions, one of which runs each time that the worker would block.
+`worker.stall()` silently stops all watch events. `worker.client.hub` simulates the stream that carries the watches, and
+`worker.client.while_waiting` is a list of actions, one of which runs each time that the worker would block.
 """
 
 from __future__ import annotations
@@ -70,8 +70,12 @@ class Worker:
         self.client.hub.arrive = lambda: None
 
     @property
+    def is_watching(self) -> bool:
+        return bool(self.client.hub.watchers)
+
+    @property
     def reads(self) -> int:
-        """How many requests have visited the keys of all finished jobs."""
+        """How many requests have read the range of the ready jobs from its start."""
         ops = [op for request in self.client.requests if isinstance(request, Txn) for op in request.then]
         return sum(isinstance(op, Get) and op.key.endswith(b"/ready/") for op in ops)
 
@@ -88,7 +92,9 @@ def test_a_backlog_slow_jobs_retries_and_waiting_need_only_the_first_read(worker
     worker.other.put_many(range(70))
     worker.take().nack(delay=20)  # job 0 returns after the others
 
-    assert worker.run(2, seconds=5) + worker.run(68) == [*range(1, 70), 0]
+    slow = worker.run(jobs=2, seconds=5)
+    quick = worker.run(jobs=68)
+    assert slow + quick == [*range(1, 70), 0]
 
     worker.client.while_waiting.append(lambda: worker.other.put("new"))  # while the worker is idle
     assert worker.run() == ["new"]
@@ -100,7 +106,7 @@ def test_take_keeps_no_watch(worker: Worker) -> None:
     """A plain `take` watches while it waits. Unlike a worker, it must close that watch when it returns."""
     worker.client.while_waiting.append(lambda: worker.other.put("x"))  # while `take` waits
     worker.queue.take().ack()
-    assert not worker.client.hub.watchers
+    assert not worker.is_watching
 
 
 def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: Worker) -> None:
@@ -113,7 +119,7 @@ def test_take_does_not_reuse_a_page_from_late_events(sandbox: Sandbox, worker: W
         worker.other.put_many(range(3))
         worker.stall()
         worker.other.put("due", priority=0, delay=0.01)
-        sandbox.clock.advance(0.6)
+        sandbox.clock.advance(0.6)  # a page may miss a due job for 0.5 s
 
     worker.client.while_waiting.append(enqueue)
     worker.queue.take().ack()
@@ -140,13 +146,13 @@ def test_a_busy_worker_stops_watching_until_it_has_nearly_caught_up(
     worker.other.put("slow")
     worker.client.while_waiting.append(flood)  # while the slow job runs
     worker.run(seconds=2)
-    assert not worker.client.hub.watchers
+    assert not worker.is_watching
 
     assert worker.run() == [0]
-    assert bool(worker.client.hub.watchers) == resumes
+    assert worker.is_watching == resumes
 
-    assert worker.run(40) == list(range(1, 41))
-    assert worker.client.hub.watchers
+    assert worker.run(jobs=40) == list(range(1, 41))
+    assert worker.is_watching
 
 
 def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,7 +163,7 @@ def test_a_worker_that_is_far_behind_reads_instead(worker: Worker, monkeypatch: 
 
     # 30 events exceed the limit of 20.
     worker.other.put_many(range(30))
-    assert worker.run(3) == [0, 1, 2]
+    assert worker.run(jobs=3) == [0, 1, 2]
     assert worker.reads == 2
 
 
@@ -172,7 +178,7 @@ def test_late_events_hide_no_due_job(sandbox: Sandbox, worker: Worker, settles: 
         # An urgent job becomes due, and the worker receives no event about it.
         worker.stall()
         worker.other.put("due", priority=0, delay=0.01)
-        sandbox.clock.advance(0.6)
+        sandbox.clock.advance(0.6)  # a page may miss a due job for 0.5 s
         if settles:
             job.ack()
 
@@ -189,12 +195,12 @@ def test_a_late_event_of_a_discard_is_no_race(worker: Worker, monkeypatch: pytes
     # The worker tries to claim job 1 before it learns that it was discarded.
     worker.stall()
     worker.other.discard(ids[1])
-    assert worker.run(7) == list(range(2, 9))
+    assert worker.run(jobs=7) == list(range(2, 9))
 
 
 def add_stuck_waiter(sandbox: Sandbox) -> None:
     """Put a consumer that never takes a job at the head of the line of waiters."""
-    sandbox.server.txn(Txn(then=(Put(LINE + b"77-1", lease=sandbox.server.grant(0x77, 600).id),)))
+    sandbox.server.txn(Txn(then=(Put(LINE + b"77-1", lease=sandbox.server.grant(lease=0x77, ttl=600).id),)))
 
 
 @pytest.mark.parametrize("first", [True, False])
@@ -219,7 +225,8 @@ def test_an_idle_worker_reads_once_per_missed_heartbeat(
     sandbox: Sandbox, worker: Worker, first: bool, heartbeats: bool, reads: int
 ) -> None:
     """A job arrives after 25 s. A watch gets a heartbeat every 10 s, and while these arrive, the worker's first read is
-    its only one. Without them it also reads at about 12, 22 and 32 s, and the last of these reads finds the job.
+    its only one. Without them it also reads at about 12, 22 and 32 s, and the last of these reads finds the job. Unless
+    the worker is `first` in line, a stuck consumer is ahead of it.
     """
     clock = sandbox.clock
     start = clock.now()
@@ -266,7 +273,7 @@ def test_a_waiter_behind_a_proxy_does_not_rely_on_its_watch(sandbox: Sandbox, wo
 
     # The first check is after 0.75 s. Without a watch, checks are 1.5 s apart.
     assert sandbox.clock.now() - start <= 0.75 + 1.5
-    assert not worker.client.hub.watchers
+    assert not worker.is_watching
 
 
 def test_a_waiter_reads_while_its_watch_is_not_confirmed(sandbox: Sandbox, worker: Worker) -> None:
@@ -298,7 +305,7 @@ def test_a_waiter_replaces_the_first_one_only_for_a_job_that_stays(sandbox: Sand
     worker.client.while_waiting += [lambda: other.put("brief"), next_check, other.purge] * 2
     worker.client.while_waiting += [lambda: other.put("stays"), next_check, lambda: other.put("urgent", priority=0)]
 
-    assert worker.run(2) == ["urgent", "stays"]
+    assert worker.run(jobs=2) == ["urgent", "stays"]
 
     # One check for each brief job, and two for the one that stays.
     assert sandbox.clock.now() - start == 1.5 + 1.5

@@ -50,7 +50,8 @@ class Network:
 
     async def settle(self, batch: Sequence[Settlement], deadline: float | None) -> list[bool]:
         first = batch[0]
-        if first.deletes or first.error:
+        has_outcome = first.deletes or first.error  # otherwise the job is being given back
+        if has_outcome:
             self.held += batch
             await first.claim.hold.backend.wait_for(lambda: self._is_open, self._opened.add)
         elif self.undo_errors:
@@ -149,7 +150,7 @@ def test_the_next_job_is_claimed_but_waits_for_the_acknowledgement(harness: Work
     assert harness.runs == [(0, 1)]
 
     harness.network.open()
-    harness.mail.join(PATIENCE)
+    harness.mail.join(timeout=PATIENCE)
     assert harness.runs == [(item, 1) for item in range(5)]
 
 
@@ -175,7 +176,7 @@ def test_no_job_overtakes_a_failed_one(harness: WorkerHarness) -> None:
     harness.wait_until_taken(1)
 
     harness.network.open()
-    harness.mail.join(PATIENCE)
+    harness.mail.join(timeout=PATIENCE)
     assert harness.runs == [("fail", 1), ("fail", 2), ("next", 1)]
 
 
@@ -200,9 +201,9 @@ def test_a_stop_gives_the_early_job_back_without_waiting_for_the_acknowledgement
 
 
 def test_giving_back_is_retried(harness: WorkerHarness) -> None:
-    """The worker is stopped with job 1 early, and the first two requests that give it back fail.
+    """The worker is stopped while job 1 is early, and the first two requests that give it back fail.
 
-    It costs no attempt.
+    The job must still end up queued, with no attempt counted.
     """
     harness.network.undo_errors += [CallTimeout("the server is unreachable")] * 2
     harness.mail.put_many(range(2))
@@ -237,7 +238,7 @@ def test_a_slow_acknowledgement_leaves_the_early_job_to_others(
         assert job.attempts == 1
 
     harness.network.open()
-    harness.mail.join(PATIENCE)
+    harness.mail.join(timeout=PATIENCE)
     assert harness.runs == [(0, 1), (2, 1)]
 
 
@@ -253,7 +254,7 @@ def test_an_early_job_of_a_lost_lease_is_not_started(harness: WorkerHarness) -> 
     harness.client.lease.revoke(first.lease)
     first._hold.session.mark_lost("expired")  # as the next renewal would
     harness.network.open()
-    harness.mail.join(PATIENCE)
+    harness.mail.join(timeout=PATIENCE)
     assert [attempts for item, attempts in harness.runs if item == 1] == [2]
 
 
@@ -271,7 +272,7 @@ def test_waiting_for_a_slot_does_not_use_up_the_visibility_timeout(
     now = backend.now
     monkeypatch.setattr(backend, "now", lambda: now() + 101)
     harness.network.open()
-    harness.mail.join(PATIENCE)
+    harness.mail.join(timeout=PATIENCE)
     assert harness.runs == [(0, 1), (1, 1)]
 
 
@@ -284,5 +285,5 @@ def test_with_a_single_attempt_nothing_is_claimed_early(harness: WorkerHarness) 
     harness.wait_until_taken(1)
 
     harness.network.open()
-    harness.mail.join(PATIENCE)
+    harness.mail.join(timeout=PATIENCE)
     assert harness.runs == [(0, 1), (1, 1)]
