@@ -36,28 +36,30 @@ def balance(name: str, zone: str | None = None, seed: int = 1) -> Balance:
 
 def shares(policy: Balance, instances: Sequence[Instance], calls: int) -> list[float]:
     """Return the fraction of the calls that each instance gets."""
-    counts = Counter(policy.choose(instances, b"%d" % number, {}).id for number in range(calls))
+    counts = Counter(policy.choose(instances, key=b"%d" % number, load={}).id for number in range(calls))
     return [counts[instance.id] / calls for instance in instances]
 
 
 WEIGHTS = st.lists(st.integers(1, 5), min_size=1, max_size=8)
 
 
-@given(st.integers(1, 9), st.integers(0, 99))
+@given(count=st.integers(1, 9), seed=st.integers(0, 99))
 def test_round_robin_chooses_each_instance_in_turn(count: int, seed: int) -> None:
     instances = make_instances(*[1] * count)
     policy = balance("round_robin", seed=seed)
     for _ in range(3):
-        assert {policy.choose(instances, None, {}).id for _ in instances} == {instance.id for instance in instances}
+        assert {policy.choose(instances, key=None, load={}).id for _ in instances} == {
+            instance.id for instance in instances
+        }
 
 
-@given(WEIGHTS, st.integers(0, 99))
+@given(weights=WEIGHTS, seed=st.integers(0, 99))
 def test_round_robin_gives_each_instance_its_weight_in_every_round(weights: list[int], seed: int) -> None:
     """A round has as many calls as the weights add up to."""
     instances = make_instances(*weights)
     policy = balance("round_robin", seed=seed)
     for _ in range(3):
-        chosen = Counter(policy.choose(instances, None, {}) for _ in range(sum(weights)))
+        chosen = Counter(policy.choose(instances, key=None, load={}) for _ in range(sum(weights)))
         assert chosen == dict(zip(instances, weights, strict=True))
 
 
@@ -67,7 +69,7 @@ def test_round_robin_spreads_the_turns_of_an_instance() -> None:
     policy = balance("round_robin")
 
     # The last digit of each chosen ID. Neither heavy instance is chosen twice in a row.
-    turns = "".join(policy.choose(instances, None, {}).id[-1] for _ in range(300))
+    turns = "".join(policy.choose(instances, key=None, load={}).id[-1] for _ in range(300))
     assert "00" not in turns
     assert "11" not in turns
 
@@ -77,7 +79,7 @@ def test_round_robin_starts_at_a_random_instance() -> None:
     first.
     """
     instances = make_instances(*[1] * 10)
-    firsts = Counter(balance("round_robin", seed=seed).choose(instances, None, {}).id for seed in range(200))
+    firsts = Counter(balance("round_robin", seed=seed).choose(instances, key=None, load={}).id for seed in range(200))
     assert len(firsts) == 10
 
 
@@ -85,28 +87,32 @@ def test_round_robin_starts_at_a_random_instance() -> None:
 @pytest.mark.parametrize("weights", [(1, 1, 1, 1), (1, 2, 5), (10, 1), (1,)])
 def test_calls_are_shared_by_weight(name: str, weights: tuple[int, ...]) -> None:
     instances = make_instances(*weights, zones=("a",))
-    found = shares(balance(name, "a" if name == "zone_first" else None), instances, 20_000)
+    policy = balance(name, zone="a" if name == "zone_first" else None)
+
+    found = shares(policy, instances, calls=20_000)
     assert found == pytest.approx([weight / sum(weights) for weight in weights], abs=0.015)
 
 
 def test_random_ignores_weights() -> None:
-    assert shares(balance("random"), make_instances(1, 9, 1), 20_000) == pytest.approx([1 / 3] * 3, abs=0.015)
+    assert shares(balance("random"), make_instances(1, 9, 1), calls=20_000) == pytest.approx([1 / 3] * 3, abs=0.015)
 
 
 # --- least loaded
 
 
 def test_least_loaded_shares_among_equal_instances() -> None:
-    assert shares(balance("least_loaded"), make_instances(1, 1), 10_000) == pytest.approx([0.5, 0.5], abs=0.02)
+    assert shares(balance("least_loaded"), make_instances(1, 1), calls=10_000) == pytest.approx([0.5, 0.5], abs=0.02)
 
 
-@given(WEIGHTS, st.data())
+@given(weights=WEIGHTS, data=st.data())
 def test_least_loaded_is_optimal(weights: list[int], data: Any) -> None:
     instances = make_instances(*weights)
     load = {instance.key: data.draw(st.integers(0, 9)) for instance in instances}
 
     # The policy only takes the length of each instance's calls, so a range can stand in for them.
-    chosen = balance("least_loaded").choose(instances, None, {key: range(calls) for key, calls in load.items()})
+    chosen = balance("least_loaded").choose(
+        instances, key=None, load={key: range(calls) for key, calls in load.items()}
+    )
 
     # No instance would have less load per weight with one more call.
     assert all(
@@ -120,13 +126,13 @@ def test_least_loaded_is_optimal(weights: list[int], data: Any) -> None:
 def owners(instances: Sequence[Instance], keys: int = 200) -> dict[int, str]:
     """Return the ID of the instance that each key sticks to."""
     policy = balance("sticky")
-    return {key: policy.choose(instances, b"%d" % key, {}).id for key in range(keys)}
+    return {key: policy.choose(instances, key=b"%d" % key, load={}).id for key in range(keys)}
 
 
-@given(WEIGHTS, st.integers(0, 7), st.randoms())
+@given(weights=WEIGHTS, which=st.integers(0, 7), rng=st.randoms())
 def test_sticky_only_moves_the_keys_of_a_lost_instance(weights: list[int], which: int, rng: random.Random) -> None:
     """One instance is removed, and the others are shuffled. Their keys must stay where they were."""
-    instances = make_instances(*weights, 1)
+    instances = make_instances(*weights, 1)  # one more, so that at least one remains
     lost = instances[which % len(instances)]
     rest = [instance for instance in instances if instance is not lost]
     rng.shuffle(rest)
@@ -151,7 +157,7 @@ def test_sticky_does_not_depend_on_earlier_picks() -> None:
     instances = make_instances(1, 2, 3, 4)
     policy = balance("sticky")
     for part in (instances[:3], instances[1:]):
-        assert {key: policy.choose(part, b"%d" % key, {}).id for key in range(200)} == owners(part)
+        assert {key: policy.choose(part, key=b"%d" % key, load={}).id for key in range(200)} == owners(part)
 
 
 def test_sticky_is_the_same_in_every_process() -> None:
@@ -163,22 +169,22 @@ def test_sticky_is_the_same_in_every_process() -> None:
 
 
 def test_weights_too_large_for_a_float() -> None:
-    """Anyone can store such a weight. No policy may raise `OverflowError`, and each chooses the heavy instance."""
-    instances = make_instances(1, 10**400)
+    """Anyone can store such a weight. These policies must choose the heavy instance, and not raise `OverflowError`."""
+    light, heavy = make_instances(1, 10**400)
     for name in ("round_robin", "weighted", "least_loaded", "sticky"):
-        assert balance(name).choose(instances, b"k", {}) is instances[1]
+        assert balance(name).choose([light, heavy], key=b"k", load={}) is heavy
 
 
 # --- zones
 
 
 def test_zone_first_uses_other_zones_while_its_own_is_empty() -> None:
-    policy = balance("zone_first", "b")
+    policy = balance("zone_first", zone="b")
     elsewhere = make_instances(*[1] * 4, zones=("a", "c"))
-    assert {policy.choose(elsewhere, None, {}).zone for _ in range(100)} == {"a", "c"}
+    assert {policy.choose(elsewhere, key=None, load={}).zone for _ in range(100)} == {"a", "c"}
 
     back = [*elsewhere, new_instance("s", "x", zone="b", id="z")]
-    assert {policy.choose(back, None, {}).zone for _ in range(100)} == {"b"}
+    assert {policy.choose(back, key=None, load={}).zone for _ in range(100)} == {"b"}
 
 
 @pytest.mark.parametrize(

@@ -43,20 +43,22 @@ def test_each_replica_warns_once_and_the_last_stays_listed(caplog: pytest.LogCap
     sandbox = Sandbox()
     clients = [sandbox.client() for _ in range(3)]
     *_, last = [register(client, port) for port, client in enumerate(clients, 1)]
-    read = coord.ops.Txn(then=(coord.ops.Get(last.instance.key),))
+
+    def read_key() -> Any:
+        return sandbox.server.range(coord.ops.Get(last.instance.key)).first
 
     run_for(12, *clients)
-    stored = sandbox.server.txn(read).range(0).items[0]
+    stored = read_key()
     assert warned_ids(caplog) == ["one"] * 3
     assert b"127.0.0.1:3" in stored.value
 
     # They neither warn again nor overwrite each other.
     run_for(60, *clients)
     assert warned_ids(caplog) == ["one"] * 3
-    assert sandbox.server.txn(read).range(0).first == stored
+    assert read_key() == stored
 
     last.close()
-    assert sandbox.server.txn(read).range(0).first is None
+    assert read_key() is None
 
 
 def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pytest.LogCaptureFixture) -> None:
@@ -66,10 +68,10 @@ def test_a_restart_that_replaces_its_dead_predecessor_does_not_warn(caplog: pyte
     sandbox = Sandbox()
     dead = sandbox.client()
     restarted = sandbox.client()
-    register(dead, 1)
+    register(dead, port=1)
     dead.reachable = False
 
-    registration = register(restarted, 1)
+    registration = register(restarted, port=1)
     run_for(30, restarted)
     registration.update(weight=2)
     run_for(30, restarted)
@@ -82,8 +84,8 @@ def test_a_worker_that_hands_over_to_its_successor_does_not_warn(caplog: pytest.
     sandbox = Sandbox()
     old = sandbox.client()
     new = sandbox.client()
-    leaving = register(old, 1, shared=True)
-    register(new, 1, shared=True)
+    leaving = register(old, port=1, shared=True)
+    register(new, port=1, shared=True)
 
     run_for(7, old, new)  # the key is read once
     leaving.close()

@@ -39,7 +39,7 @@ def test_failures_during_an_ejection_do_not_count() -> None:
     ejections = Ejections(first=5)
     for now in (0.0, 1.0, 4.9):
         ejections.failed(b"a", now)
-    assert ejections.next_end(4.9) == 5
+    assert ejections.next_end(now=4.9) == 5
 
 
 def test_ejections_are_forgotten_after_a_while() -> None:
@@ -49,19 +49,19 @@ def test_ejections_are_forgotten_after_a_while() -> None:
 
     # The ejection ends at 5 s. A failure at 14.5 s doubles the next one, and a failure at 15 s does not.
     for ejections, again in ((soon, 14.5), (late, 15.0)):
-        ejections.failed(b"a", 0)
-        ejections.failed(b"a", again)
+        ejections.failed(b"a", now=0)
+        ejections.failed(b"a", now=again)
 
-    assert soon.next_end(15) - 14.5 == 10
-    assert late.next_end(15) - 15 == 5
+    assert soon.next_end(now=15) - 14.5 == 10
+    assert late.next_end(now=15) - 15 == 5
 
 
 def test_the_only_instance_is_never_ejected() -> None:
     ejections = Ejections()
-    ejections.failed(b"a", 0)
-    assert ejections.ejected([b"a"], 1) == set()
-    assert ejections.ejected([b"a", b"b"], 1) == {b"a"}
-    assert ejections.ejected([b"b", b"c"], 1) == set(), "an absent instance must not count as ejected"
+    ejections.failed(b"a", now=0)
+    assert ejections.ejected([b"a"], now=1) == set()
+    assert ejections.ejected([b"a", b"b"], now=1) == {b"a"}
+    assert ejections.ejected([b"b", b"c"], now=1) == set(), "an absent instance must not count as ejected"
 
 
 def test_the_longest_ejections_are_kept_if_all_fail() -> None:
@@ -70,11 +70,12 @@ def test_the_longest_ejections_are_kept_if_all_fail() -> None:
     for number, key in enumerate(INSTANCES):
         ejections.failed(key, number)
 
-    assert ejections.ejected(INSTANCES, 4) == {b"c", b"d"}
+    assert ejections.ejected(INSTANCES, now=4) == {b"c", b"d"}
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from(INSTANCES), st.floats(0, 30)), max_size=40), st.sets(st.sampled_from(INSTANCES))
+    failures=st.lists(st.tuples(st.sampled_from(INSTANCES), st.floats(0, 30)), max_size=40),
+    present=st.sets(st.sampled_from(INSTANCES)),
 )
 def test_at_most_half_are_ejected_and_never_forever(failures: list[tuple[bytes, float]], present: set[bytes]) -> None:
     """Each failure is an instance and the seconds since the previous one. `present` are the instances that are

@@ -37,7 +37,7 @@ def test_encoding_round_trip(instance: Instance) -> None:
     found = parse_instance(KeyValue(instance.key, instance._encode(), create_revision=7))
     assert found is not None
     assert found == Instance(
-        instance.service, instance.id, instance.address, instance.metadata, instance.weight, instance.zone, 7
+        instance.service, instance.id, instance.address, instance.metadata, instance.weight, instance.zone, revision=7
     )
     assert pickle.loads(pickle.dumps(found)) == found
     assert hash(found) == hash(instance)
@@ -118,4 +118,4 @@ def test_invalid_values_are_no_instances(key: bytes, value: bytes) -> None:
 def test_missing_and_unknown_fields_are_accepted() -> None:
     """Only the address is required, and a later version of coord may add fields such as "since"."""
     found = parse_instance(KeyValue(INSTANCE.key, b'{"address":"x","since":"2031"}'))
-    assert found == Instance("s", "a", "x")
+    assert found == Instance(service="s", id="a", address="x")

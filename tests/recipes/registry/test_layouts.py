@@ -33,7 +33,7 @@ def go_instance(address: str = "a:1", **fields: Any) -> Instance:
 def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
     """Parse a stored value in Go's layout."""
     value = value.encode() if isinstance(value, str) else value
-    return parse_instance(KeyValue(key, value, 7, 7, 1, 0), "orders", "go")
+    return parse_instance(KeyValue(key, value, create_revision=7, mod_revision=7, version=1), "orders", "go")
 
 
 def test_the_stored_value_equals_gos() -> None:
@@ -96,15 +96,15 @@ def test_invalid_endpoints(value: bytes) -> None:
     assert parsed(value) is None
 
     # A valid value is also ignored if the ID in its key is empty or not UTF-8.
-    assert parsed(b'{"Addr":"a:1"}', b"orders/") is None
-    assert parsed(b'{"Addr":"a:1"}', b"orders/\xff") is None
+    assert parsed(b'{"Addr":"a:1"}', key=b"orders/") is None
+    assert parsed(b'{"Addr":"a:1"}', key=b"orders/\xff") is None
 
 
 def test_a_key_may_belong_to_a_longer_service_name() -> None:
     """Go's layout does not escape slashes, so "a/b/c" is both the instance "b/c" of "a" and the
     instance "c" of "a/b".
     """
-    item = KeyValue(b"a/b/c", b'{"Addr":"x"}', 1, 1, 1, 0)
+    item = KeyValue(b"a/b/c", b'{"Addr":"x"}', create_revision=1, mod_revision=1, version=1)
     found = [parse_instance(item, service, "go") for service in ("a", "a/b")]
     assert [(instance.service, instance.id, instance.key) for instance in found if instance] == [
         ("a", "b/c", b"a/b/c"),
@@ -129,7 +129,7 @@ def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
     with pytest.raises(UsageError):
         service_prefix(service, layout)
     with pytest.raises(UsageError):
-        View(DirectBackend(Sandbox(), 1), service, layout=layout)
+        View(DirectBackend(Sandbox(), number=1), service, layout=layout)
 
 
 # --- Traefik and CoreDNS
@@ -148,7 +148,12 @@ def test_what_traefik_and_coredns_read(layout: Any, name: str, address: str, key
     instance = new_instance("orders", address, layout=layout, id=name)
     assert instance.key.decode() == key
     assert instance._encode().decode() == value
-    assert parse_instance(KeyValue(instance.key, instance._encode(), 0, 0, 1, 0), "orders", layout) == instance
+    assert (
+        parse_instance(
+            KeyValue(instance.key, instance._encode(), create_revision=0, mod_revision=0, version=1), "orders", layout
+        )
+        == instance
+    )
 
 
 @pytest.mark.parametrize("layout", ["traefik", "skydns"])
@@ -173,7 +178,14 @@ def test_coredns_needs_a_port(address: str) -> None:
 @pytest.mark.parametrize("key", ["/skydns/internal/coord/orders/a/b", "/skydns/internal/coord/orders/"])
 def test_other_keys_below_a_service(key: str) -> None:
     """The value is valid, but an instance's key has exactly one segment after the service's name."""
-    assert parse_instance(KeyValue(key.encode(), b'{"host":"a","port":1}', 1, 1, 1, 0), "orders", "skydns") is None
+    assert (
+        parse_instance(
+            KeyValue(key.encode(), b'{"host":"a","port":1}', create_revision=1, mod_revision=1, version=1),
+            "orders",
+            "skydns",
+        )
+        is None
+    )
 
 
 # --- registered
@@ -208,7 +220,7 @@ def test_closing_stores_no_leaving_state() -> None:
     seen: list[bytes] = []
     client.sandbox.server.listeners.append(lambda _, events: seen.extend(event.item.value for event in events))
 
-    with registration_of(client, go_instance(), 10).settle() as registration:
+    with registration_of(client, go_instance(), ttl=10).settle() as registration:
         assert client.stored == ["a:1"]
 
         with pytest.raises(UsageError):
@@ -225,7 +237,9 @@ def test_closing_stores_no_leaving_state() -> None:
 
 def test_an_unhealthy_instance_is_not_stored() -> None:
     client = Client()
-    registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+    registration = registration_of(
+        client, go_instance(), ttl=10, check=Check(bool, every=10.0, timeout=5.0, failures=1)
+    ).settle()
 
     # It is unhealthy until its first check has passed.
     assert client.stored == []
@@ -256,7 +270,9 @@ def test_settle_returns_if_the_instance_becomes_unhealthy() -> None:
     `ClosedError` as it does when `close` withdraws the key. `client.while_waiting` holds what happens during the wait.
     """
     client = Client()
-    registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+    registration = registration_of(
+        client, go_instance(), ttl=10, check=Check(bool, every=10.0, timeout=5.0, failures=1)
+    ).settle()
 
     # The write cannot succeed, and the instance becomes unhealthy while `settle` waits for it.
     client.reachable = False
@@ -276,10 +292,12 @@ def test_an_id_that_was_registered_again_meanwhile(caplog: pytest.LogCaptureFixt
     other's key.
     """
     client = Client()
-    registration = registration_of(client, go_instance(), 10, Check(bool, 10.0, 5.0, 1)).settle()
+    registration = registration_of(
+        client, go_instance(), ttl=10, check=Check(bool, every=10.0, timeout=5.0, failures=1)
+    ).settle()
 
     # While the first registration is unhealthy and not stored, a second one takes its ID.
-    other = registration_of(client, go_instance(metadata={"v": "other"}), 10).settle()
+    other = registration_of(client, go_instance(metadata={"v": "other"}), ttl=10).settle()
     registration._set_healthy(True)
     assert "could not be registered again" in caplog.text
 

@@ -69,11 +69,11 @@ class Service:
 
 
 def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
-    service = Service(5)
+    service = Service(count=5)
     service.vanish(0, 1)
     assert service.retained == [], "losing two of five instances must not start panic mode"
 
-    # The third loss within the window of 15 s exceeds the threshold.
+    # The third loss within the window of 15 s makes it more than half of the five.
     service.now = 14
     service.vanish(2)
     assert service.retained == ["i0", "i1", "i2"]
@@ -95,7 +95,7 @@ def test_instances_that_come_back_are_not_retained() -> None:
     """All five vanish. One that registers again is no longer retained, and a new one, "i7", counts towards the recovery
     too.
     """
-    service = Service(5)
+    service = Service(count=5)
     service.vanish(0, 1, 2, 3, 4)
     service.join(0)
     assert service.retained == ["i1", "i2", "i3", "i4"]
@@ -106,22 +106,22 @@ def test_instances_that_come_back_are_not_retained() -> None:
 
 
 def test_closed_instances_are_never_retained() -> None:
-    service = Service(6)
+    service = Service(count=6)
     service.close(0, 1, 2, 3, 4)
     assert service.retained == []
 
     # Nor is an instance retained that closes during panic mode, or that comes back only to leave.
-    other = Service(6)
+    other = Service(count=6)
     other.vanish(0, 1, 2, 3)
     other.close(4)
     assert other.retained == ["i0", "i1", "i2", "i3"]
 
-    other.join(1, LEAVING)
+    other.join(1, state=LEAVING)
     assert other.retained == ["i0", "i2", "i3"], "a leaving instance must not be retained"
 
 
 def test_instances_that_vanish_slowly_are_not_retained() -> None:
-    service = Service(6)
+    service = Service(count=6)
 
     # At most two instances vanish within any window of 15 s.
     for number in range(6):
@@ -132,15 +132,15 @@ def test_instances_that_vanish_slowly_are_not_retained() -> None:
 
 
 def test_a_minimum_number_must_vanish() -> None:
-    service = Service(2)  # fewer than the minimum of 3
+    service = Service(count=2)  # fewer than the minimum of 3
     service.vanish(0, 1)
     assert service.retained == []
 
 
 def test_an_empty_read_starts_panic_mode() -> None:
     """The view reads the service again, at revision 99, and finds nothing. That counts like four deletions."""
-    service = Service(4)
-    service.mirror.replace([], 99)
+    service = Service(count=4)
+    service.mirror.replace([], revision=99)
     assert len(service.retained) == 4
     assert service.registered == []
 
@@ -153,7 +153,7 @@ def test_invalid_thresholds(threshold: Any) -> None:
 
 
 def test_threshold_zero_disables_it() -> None:
-    service = Service(4, threshold=0)
+    service = Service(count=4, threshold=0)
     service.vanish(0, 1, 2, 3)
     assert service.retained == []
 

@@ -69,7 +69,7 @@ def test_serving_registers_once_it_is_accepted(root: coord.Client) -> None:
     """The client starts with a password that is not valid yet. The administrator first sets it, and then grants the
     permission.
     """
-    with connect(root, "new") as client, client.serving("orders", ADDRESS, drain=0):
+    with connect(root, password="new") as client, client.serving("orders", ADDRESS, drain=0):
         until(lambda: failures(client) == [AuthenticationFailed], "the login is refused")
 
         root.auth.change_password("shop", "new")
@@ -91,7 +91,7 @@ def test_a_refusal_is_listed_between_attempts_until_serving_is_closed(
         return math.inf
 
     monkeypatch.setattr(serving, "jittered", pause_forever)
-    with connect(root, "wrong") as client:
+    with connect(root, password="wrong") as client:
         with client.serving("orders", ADDRESS, drain=0):
             assert pausing.wait(PATIENCE)
             assert failures(client) == [AuthenticationFailed]
@@ -103,7 +103,7 @@ def test_the_pauses_grow_to_a_minute_and_the_refusal_is_logged_once(
     root: coord.Client, pauses: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The password is right, but the user has no permissions, so every attempt is refused."""
-    with connect(root, "secret") as client, client.serving("orders", ADDRESS, drain=0):
+    with connect(root, password="secret") as client, client.serving("orders", ADDRESS, drain=0):
         until(lambda: len(pauses) >= 8, "it is refused eight times")
 
     assert pauses[:8] == [1, 2, 4, 8, 16, 32, 60, 60]
@@ -114,15 +114,17 @@ def test_a_refusal_is_forgotten_when_another_worker_has_registered(
     root: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two workers serve the same address, and only one has to register it. The first has a wrong password, so the
-    second takes over, after which the first has no failure to report.
+    second takes over. Once the first may log in and can read the second's registration, it reports no more failure.
     """
     monkeypatch.setattr(serving, "SUCCESSOR_SECONDS", 0.2)
-    with connect(root, "wrong") as client, ExitStack() as stack:
+    with connect(root, password="wrong") as client, ExitStack() as stack:
         stack.enter_context(client.serving("orders", ADDRESS, drain=0))
         until(lambda: client.failures, "the login is refused")
 
         stack.enter_context(root.serving("orders", ADDRESS, drain=0))
         until(lambda: root.instances("orders"), "the other worker has registered")
+
+        # From now on, the password "wrong" is accepted, and its user may access all keys.
         root.auth.grant("shop", "", prefix=True)
         root.auth.change_password("shop", "wrong")
 
@@ -132,7 +134,9 @@ def test_a_refusal_is_forgotten_when_another_worker_has_registered(
 def test_a_refusal_is_kept_while_the_other_worker_has_stored_nothing(
     root: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other worker holds the lock of the address without registering, as it would during an outage."""
+    """The test pretends that another worker holds the lock of the address without registering, as it would during an
+    outage. The lock alone must not clear this worker's failure, even once its password is accepted.
+    """
     attempts: list[None] = []
 
     def never_take(lock: object) -> bool:
@@ -140,10 +144,12 @@ def test_a_refusal_is_kept_while_the_other_worker_has_stored_nothing(
         return False
 
     monkeypatch.setattr(serving, "SUCCESSOR_SECONDS", 0)
-    with connect(root, "wrong") as client, client.serving("orders", ADDRESS, drain=0):
+    with connect(root, password="wrong") as client, client.serving("orders", ADDRESS, drain=0):
         until(lambda: client.failures, "the login is refused")
 
         monkeypatch.setattr(f"{serving.__name__}.AddressLock.take", never_take)
+
+        # From now on, the password "wrong" is accepted, and its user may access all keys.
         root.auth.grant("shop", "", prefix=True)
         root.auth.change_password("shop", "wrong")
         until(lambda: len(attempts) > 5, "it has waited for the other worker")
@@ -153,5 +159,5 @@ def test_a_refusal_is_kept_while_the_other_worker_has_stored_nothing(
 
 def test_register_raises_the_refusal(root: coord.Client) -> None:
     """Unlike `serving`, `register` does not retry in the background."""
-    with connect(root, "wrong") as client, pytest.raises(AuthenticationFailed):
+    with connect(root, password="wrong") as client, pytest.raises(AuthenticationFailed):
         client.register("orders", ADDRESS).open()

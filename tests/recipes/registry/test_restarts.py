@@ -95,9 +95,10 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
     """After a reset of the cluster, the instances are probably alive, and need up to their TTL to register again."""
     sandbox = Sandbox()
     for name, ttl in (("a", 10), ("b", 10), ("c", 10), ("d", 30)):
-        registration_of(Client(sandbox, ord(name)), new_instance("s", f"{name}:1", id=name), ttl)
+        registration_of(Client(sandbox, number=ord(name)), new_instance("s", f"{name}:1", id=name), ttl=ttl)
 
-    with View(client := Client(sandbox), "s") as view:
+    client = Client(sandbox)
+    with View(client, "s") as view:
         # The store loses its data.
         sandbox.server.txn(Txn(then=(Delete(b"coord/services/", b"coord/services0"),)))
         client.cluster_reset_at = client.now()
@@ -119,8 +120,7 @@ def test_a_view_keeps_each_instance_for_its_ttl_after_data_loss() -> None:
 def test_defaults_fit_the_other_arguments() -> None:
     sandbox = Sandbox()
 
-    # The default check timeout fits into a short period.
-    # It would raise if the usual 5 s applied, because a timeout must not exceed the period.
+    # A check's timeout must not exceed its period, so this would raise if the usual default of 5 s applied.
     Registration(Client(sandbox), "s", "a:1", check=bool, check_every=2).close()
 
     store(sandbox, "near", "a:1", zone="z")

@@ -35,7 +35,9 @@ from tests.support.waiting import PATIENCE, until
 
 def listen_on(monkeypatch, *addresses):
     """Make this process appear to listen on these addresses."""
-    monkeypatch.setattr(system, "listeners", lambda: [system.Listener(address, False, "") for address in addresses])
+    monkeypatch.setattr(
+        system, "listeners", lambda: [system.Listener(address, blocking=False, identity="") for address in addresses]
+    )
 
 
 @pytest.fixture
@@ -162,7 +164,9 @@ def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coor
     """The time allowed for starting is 0, so each of the four lookups that miss port 80 is late."""
     # The process listens on port 81 for the first four lookups, and then on port 80.
     ports = iter([81] * 4)
-    monkeypatch.setattr(system, "listeners", lambda: [system.Listener(("127.0.0.1", next(ports, 80)), False, "")])
+    monkeypatch.setattr(
+        system, "listeners", lambda: [system.Listener(("127.0.0.1", next(ports, 80)), blocking=False, identity="")]
+    )
     monkeypatch.setattr("coord.recipes._blocking.registry.serving.STARTUP_SECONDS", 0)
 
     with coord.serving("orders", ":80", drain=0):
@@ -243,15 +247,15 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
     instance must keep it healthy while that check runs, even if it is slow to read the stored state.
     """
 
-    async def inherit_slowly(self, backend):
-        await backend.sleep(until=backend.now() + 0.5)  # as if it had to connect and log in
-
     inherit = Registration._inherit_health
+
+    def inherit_slowly(registration, backend):
+        run_blocking(backend.sleep(until=backend.now() + 0.5))  # as if it had to connect and log in
+        inherit(registration, backend)
+
+    monkeypatch.setattr(Registration, "_inherit_health", inherit_slowly)
     first = Check()
     second = Check()
-    monkeypatch.setattr(
-        Registration, "_inherit_health", lambda *args: (run_blocking(inherit_slowly(*args)), inherit(*args))
-    )
 
     options = {"drain": 0, "layout": layout, "check_every": 60, "check_timeout": 60}
     with (
@@ -295,12 +299,12 @@ def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_availab
         lease = until(lambda: one.get(registered.key), "it is stored").lease
 
         with other.serving("orders", "127.0.0.1:80", check=second, **options):
-            assert not second.called.wait(0.3)
+            assert not second.called.wait(0.3)  # it starts to check only once the first has left
             old.close()
 
             until(lambda: (item := one.get(registered.key)) and item.lease != lease, "the second worker has written")
             assert not one.instances("orders")[0].available
-            second.results.put(True)
+            second.results.put(True)  # ends the blocked check
 
 
 def test_a_timeout_does_not_end_the_attempts_to_register(port):
@@ -311,7 +315,7 @@ def test_a_timeout_does_not_end_the_attempts_to_register(port):
         with server.partition():
             stack.enter_context(client.serving("orders", "127.0.0.1:80", drain=0, timeout=0.1))
             with pytest.raises((coord.CallTimeout, coord.Unavailable)):
-                client.get("key", timeout=1.5)  # outlasts the first attempt, which gets a second
+                client.get("key", timeout=1.5)  # outlasts the first attempt, which may take 1 s
 
         until(lambda: server.direct.instances("orders") or client.failures, "the first write has ended")
         assert not client.failures
@@ -347,4 +351,4 @@ def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
         client.serving("orders", "127.0.0.1:80", id="1", drain=0, check=check, check_every=60, check_timeout=60),
     ):
         until(lambda: not client.instances("orders")[0].available, "it waits for its first check")
-        check.results.put(True)
+        check.results.put(True)  # ends the blocked check

@@ -151,8 +151,8 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
 
     with view:
         # The first background task follows the store, and the second saves the file. The test runs only the second.
-        keep = client.handles[1]
-        assert keep.name == "consume the instances of 's'"
+        _, saving = client.handles
+        assert saving.name == "consume the instances of 's'"
         following: Any = view._following
         listen = following._listeners.add
 
@@ -165,7 +165,7 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
             return forget
 
         following._listeners = SimpleNamespace(add=listen_once)
-        run_blocking(keep.program(client))
+        run_blocking(saving.program(client))
 
     assert [entry["key"] for entry in json.loads(file.read_text())["state"]] == ["coord/services/s/a"]
 
@@ -202,13 +202,11 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
         pass
 
     warned = [record for record in caplog.records if "ignoring the last known state" in record.getMessage()]
-    assert len(warned) == (content is not None)
+    assert len(warned) == (0 if content is None else 1)
 
 
 def test_a_valid_file(tmp_path: Path) -> None:
-    """`FILE`, which the previous test damages, is accepted as it is: the view opens with no instances while the server
-    is down.
-    """
+    """`FILE` is a cache file without instances. The view must open from it while the server is down."""
     file = tmp_path / "s.json"
     client = Client(Sandbox())
     file.write_text(json.dumps(FILE))
@@ -237,11 +235,11 @@ def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     """One view saves an instance whose key is not ASCII. Another reads it back while the server is down."""
     file = tmp_path / "s.json"
     sandbox = Sandbox()
-    registration_of(Client(sandbox, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
+    registration_of(Client(sandbox, number=50), new_instance("s", "ü:1", layout="go"), ttl=10).settle()
     with View(Client(sandbox), "s", cache_file=file, layout="go") as view:
         save(view)
 
-    client = Client(sandbox, 2)
+    client = Client(sandbox, number=2)
     client.failures = list(DOWN)
     with View(client, "s", cache_file=file, layout="go") as view:
         assert [(instance.address, instance.id, instance.layout) for instance in view.instances] == [
