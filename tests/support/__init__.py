@@ -21,6 +21,7 @@ Clients and stored data::
     v2_client            a client of the v2 API, and random histories that compare the server with etcd 3.4
     keys                 lists the keys that a test has left
     stored_jobs          fills a store with many keys or jobs
+    problems             stores the process key of a client that reports problems
     leases               revokes a lease without its holder noticing
 
 Time::

@@ -391,6 +391,28 @@ def test_a_function_that_fails_resigns_and_campaigns_again(control: str, caplog:
     assert keys(sandbox) == []
 
 
+def test_a_long_term_that_is_lost_ends_a_series_of_failures() -> None:
+    """The function fails, then leads for long until it loses its key, and then fails again. That is a first failure."""
+    sandbox = Sandbox()
+    client = InlineClient(sandbox, number=1)
+    called_at: list[float] = []
+
+    @Election(client, "cron", ttl=600).leader_only
+    def job(leader: Leadership) -> None:
+        called_at.append(sandbox.clock.now())
+        if len(called_at) == 2:
+            sandbox.clock.advance(100)
+            sandbox.server.txn(Txn(then=(Delete(leader.key),)))
+        elif len(called_at) < 4:
+            raise ConnectionError("the database is down")
+
+    job.run()
+
+    # After a second failure in a row, the pause would be between one and two seconds.
+    assert len(called_at) == 4
+    assert called_at[3] - called_at[2] <= 1
+
+
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
     """`InlineClient` runs the background task inside `start`, so its result or error is visible immediately."""
     client = InlineClient(Sandbox(), number=1)

@@ -106,6 +106,16 @@ def test_a_process_with_several_ports_must_name_one(monkeypatch):
     assert listening.served_address("127.0.0.1:80") == "127.0.0.1:80"
 
 
+def test_an_id_of_none_is_the_default_id_which_all_workers_share(monkeypatch, coord_client):
+    listen_on(monkeypatch, ("127.0.0.1", 80))
+
+    with coord.serving("orders", "127.0.0.1:80", drain=0, id=None):
+        until(lambda: coord_client.instances("orders"), "it is registered")
+        (instance,) = coord_client.instances("orders")
+
+    assert instance.id == listening.id_of_address("127.0.0.1:80", "coord")
+
+
 def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, caplog, coord_client):
     """The first port to open may be the wrong one, such as that for metrics. A registration that names its port is
     unaffected.
