@@ -25,7 +25,7 @@ _ADVICE_ON_ERRORS: Final = {
     "election": "See the traceback in the process's log. It campaigns again after each failure.",
     "queue": "See the traceback in the process's log. The jobs are retried until they are dead.",
     "service": "See the process's log. CallTimeout means that the check hangs, CheckFailed that it returns False.",
-    "task": "See the process's log or `client.failures`. Remove the cause, and restart the process.",
+    "task": "See the process's log or `client.failures`. Remove the cause. If this remains, restart the process.",
 }
 _OTHER_ADVICE: Final = {
     "barrier": "Look for a party that is not listed. `coord doctor -w json` names all that wait.",

@@ -38,7 +38,7 @@ class Leases(Checked):
         """Revoke a lease, which deletes its keys. With `record`, the history shows who has broken its locks.
 
         If the lease is one of this client's sessions, that session and its guards are LOST when the call returns. If
-        the call raises instead, they learn of a revocation only at the next renewal.
+        the response is lost, they learn of the revocation only at the next renewal.
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
