@@ -51,6 +51,19 @@ def test_a_job_that_has_moved_is_found(sandbox: Sandbox, method: str) -> None:
     assert find(job_id)
 
 
+def test_a_scan_continues_over_several_pages(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delayed nacks move five jobs, whose keys then fill three pages of a scan."""
+    monkeypatch.setattr("coord.recipes.queue.listing.SEARCH_BATCH", 2)
+    mail = Queue[str](sandbox.client(), "mail")
+    ids = [mail.put(item) for item in "abcde"]
+    for _ in ids:
+        mail.take().nack(delay="1h")
+
+    jobs = [mail.job(job_id) for job_id in ids]
+
+    assert [job and job.id for job in jobs] == ids
+
+
 @each_method
 def test_a_job_whose_content_does_not_name_its_key_is_found(sandbox: Sandbox, method: str) -> None:
     """coord 1.3 did not record the key. The test overwrites a job's content with that older form."""
