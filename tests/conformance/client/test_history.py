@@ -5,7 +5,8 @@ starts a thread and returns a function that waits for its result.
 
 `actions` lists the action of each event. A tenure is one contender's time with a lock. A process key stores a client's
 host and PID under its lease, so that the history can name the process; `named_lease(client)` waits for that key.
-`add_contender` writes a contender's key by hand and returns it: the oldest key holds the lock, and the others wait.
+`add_contender` writes a contender's key by hand and returns it. Contenders are admitted oldest first: one at a time
+to an exclusive lock, and possibly several to a read/write lock or a semaphore.
 """
 
 from __future__ import annotations

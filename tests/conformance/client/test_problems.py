@@ -1,4 +1,12 @@
-"""`doctor` names what hangs or fails in running processes. The simulator tests the timing of these reports."""
+"""`doctor` names what hangs or fails in running processes. The simulator tests the timing of these reports.
+
+A client lists its problems in a process key, which needs a lease. `client` and `aio_client` have the problems, and
+`other` stands for the operator who runs `doctor`. `wait_for_findings(operator, reporter, *lines)` waits until exactly
+these findings are listed; without lines, until none is. `fail` raises an error whose text contains a password.
+`store_process` writes the process key of an imaginary process.
+
+The 10 s after which a wait or a failing callback is reported are set to 0, so messages say "over 0 s".
+"""
 
 from __future__ import annotations
 
@@ -46,6 +54,7 @@ def fail(*_: object) -> NoReturn:
 
 
 def findings_of(client: coord.Client, check: str = "process") -> list[Finding]:
+    """Run `doctor`, and return the findings of one check. The check "process" lists the reported problems."""
     return [finding for finding in client.doctor(hashes=False, timeout=PATIENCE) if finding.check == check]
 
 
@@ -69,8 +78,11 @@ def wait_for_findings(operator: coord.Client, reporter: coord.Client | coord.aio
 def test_failures_are_named_by_their_type_until_their_objects_are_closed(
     client: coord.Client, other: coord.Client
 ) -> None:
+    """A handler, a leader's function, two callbacks and a health check raise, and a caller finds no instance. Each is
+    listed, except for the callback with `report=False`.
+    """
     queue = client.queue("mail")
-    for _ in range(5):
+    for _ in range(5):  # a handler is reported from its fifth failure in a row
         queue.put(b"job")
     worker = queue.consume(fail).start()
     leader = client.election("scheduler").leader_only(fail).start()
@@ -95,6 +107,8 @@ def test_failures_are_named_by_their_type_until_their_objects_are_closed(
             "info: service orders: the health check keeps failing (ConnectionRefusedError)",
             "info: service billing: a caller has found no instance",
         )
+
+        # The text of the exception must not be stored.
         assert not [item for item in other.range("coord/processes/", prefix=True).items if b"hunter2" in item.value]
 
     worker.stop()
@@ -124,6 +138,7 @@ def test_a_service_that_recovers_is_no_longer_reported(client: coord.Client, oth
 def test_a_callback_that_hangs_is_reported_until_its_configuration_is_closed(
     client: coord.Client, other: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Closing the configuration waits this long for the callback.
     monkeypatch.setattr("coord._client.background.STOP_SECONDS", 0.1)
     released = threading.Event()
 
@@ -145,12 +160,12 @@ async def test_long_waits_are_reported_until_they_end(aio_client: coord.aio.Clie
     async with aio_client.discover("billing") as view:
         waits: list[Any] = [
             aio_client.barrier(b"start", 3).wait(),
-            aio_client.barrier(b"start", 3).wait(),
+            aio_client.barrier(b"start", 3).wait(),  # the third party never comes
             aio_client.double_barrier("stage", 2).enter(),
             aio_client.latch("ready", 1).wait(),
             aio_client.party("workers").wait(2),
             aio_client.once("migrate").run(wait_forever),
-            aio_client.once("migrate").run(wait_forever),
+            aio_client.once("migrate").run(wait_forever),  # one of the two runs the job, and the other waits
             view.pick(timeout=None),
             aio_client.event("shutdown").wait(),  # normally endless, and therefore silent
         ]
@@ -178,6 +193,8 @@ async def test_long_waits_are_reported_until_they_end(aio_client: coord.aio.Clie
 async def test_the_failures_of_a_client_are_warnings_while_it_lists_them(
     aio_client: coord.aio.Client, other: coord.Client
 ) -> None:
+    """A background task crashes, which puts it into `client.failures` until it is stopped."""
+
     async def crash(_backend: object) -> None:
         fail()
 
@@ -190,6 +207,7 @@ async def test_the_failures_of_a_client_are_warnings_while_it_lists_them(
 
 
 def test_equal_problems_are_merged_and_each_process_counts_once(client: coord.Client) -> None:
+    """Seven keys list the same problem, two of them for PID 1. The message names only five processes."""
     for pid in (1, 1, 2, 3, 4, 5, 6):
         store_process(client, [problem("barrier", "start", "waiting")], host="gpu", pid=pid)
 
@@ -201,6 +219,9 @@ def test_equal_problems_are_merged_and_each_process_counts_once(client: coord.Cl
 
 
 def test_stored_problems_are_untrusted(client: coord.Client) -> None:
+    """Any client can write a process key. Huge texts are shortened, a lone surrogate is escaped, and an unknown
+    severity becomes "info". Keys of the wrong shape or without a lease are ignored.
+    """
     huge = "\ud800" + "x" * 1_000_000
     for field in ("severity", "kind", "name", "message", "error"):
         store_process(client, [problem("queue", field) | {field: huge}])
@@ -217,7 +238,7 @@ def test_stored_problems_are_untrusted(client: coord.Client) -> None:
 
     findings = findings_of(client)
 
-    assert len(findings) == 7
+    assert len(findings) == 7  # five huge fields, the huge host and the unknown severity
     assert {finding.severity for finding in findings} == {"info"}
     for finding in findings:
         assert len((finding.kind + finding.name + finding.message).encode()) < 500
@@ -232,11 +253,17 @@ def test_at_most_100_problems_are_listed_with_warnings_first(client: coord.Clien
 
     assert len(findings) == 101
     assert findings[0].name == "last by name"
-    assert findings[-1].message == "problems that processes report: 21 more are not listed"
+    assert findings[-1].message == "problems that processes report: 21 more are not listed"  # of 6 * 20 + 1
 
 
 def test_only_a_long_wait_for_a_lock_is_reported_with_its_holder(client: coord.Client) -> None:
+    """Four locks and an election each have a holder and a waiter. Only the lock "long" must be reported.
+
+    The "short" wait begins in the future, so that it stays short on a slow machine. A time of 0 means unknown.
+    """
+
     def contend(name: str, host: str, since: float, **fields: object) -> None:
+        """Write a contender's key by hand. The first for each name is the holder."""
         lease = client.lease.grant(120).id
         owner = {"host": host, "pid": 1, "task": "main", "client": host, "since": since, **fields}
         client.put(f"{name}/{lease:x}-1", json.dumps(owner), lease=lease)
@@ -253,7 +280,7 @@ def test_only_a_long_wait_for_a_lock_is_reported_with_its_holder(client: coord.C
 
     assert finding.severity == "info"
     assert finding.name == "long"
-    assert finding.message.startswith("held by main on holder (pid 1); 1 waiting, for up to 1")
+    assert finding.message.startswith("held by main on holder (pid 1); 1 waiting, for up to 1")  # 10 minutes or more
 
 
 async def test_a_wait_for_an_instance_is_not_restarted_by_changes_of_the_service(

@@ -8,8 +8,9 @@ one test and returns such a connection to it. `prefix` is a key that no other te
 is checked first: an empty key gives KEY_NOT_PROVIDED, and EMPTY_OP, an operation with no request in it, gives
 KEY_NOT_FOUND.
 
-A transaction must not put a key twice, or put a key that it deletes (DUPLICATE_KEY). Each of its lists may have 128
-entries (TOO_MANY_OPS). A nested transaction's budget is 128 minus the longest list around it.
+One branch of a transaction must not put a key twice, or put a key that it deletes (DUPLICATE_KEY). etcd's check misses
+two overlaps: a deletion with an open end, and a nested deletion after a nested put. Each list of a transaction may have
+128 entries (TOO_MANY_OPS). A nested transaction's budget is 128 minus the longest list around it.
 """
 
 import pytest
