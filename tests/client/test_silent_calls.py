@@ -1,4 +1,8 @@
-"""A failed write of the client's problems is no sign of an outage."""
+"""A failed write of the client's problems is no sign of an outage.
+
+The keeper does a client's background work, such as renewing leases. It marks the write of the problems that `doctor`
+shows as `silent`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ def test_only_an_ordinary_write_of_the_keeper_begins_an_outage(
     unreachable_client: coord.Client, silent: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     deadline = clock.now() + 5
-    request = Commit(lambda *_: None, clock.now(), deadline, Txn(then=(Put(b"key", b"value"),)), silent=silent)
+    txn = Txn(then=(Put(b"key", b"value"),))
+    request = Commit(done=lambda *_: None, sent=clock.now(), deadline=deadline, txn=txn, silent=silent)
     call = unreachable_client._backend._keeper._call_for(request)
 
     with pytest.raises(CoordError):

@@ -221,15 +221,22 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
 def test_regular_files_need_no_temporary_directory(
     authority: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There is no place for temporary files. Certificates given as paths still load; only a key in bytes needs one."""
+    """A certificate and its key are normally loaded from a temporary copy. If none can be written, regular files are
+    loaded directly. Bytes and pipes cannot be.
+    """
     (cert, key) = authority.issue("own")
     (_, other_key) = authority.issue("other")
+
+    # Leave no place for the copy: neither a file in memory, which Linux would use, nor a temporary directory.
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
 
     ssl_context(Tls(authority.ca, cert, key))
+
+    # The mismatch shows that the files are really loaded, and that a mistake in them still gets its own error.
     with pytest.raises(UsageError, match="cannot be used: KEY_VALUES_MISMATCH"):
         ssl_context(Tls(authority.ca, cert, other_key))
+
     with pytest.raises(FileNotFoundError, match="missing"):
         ssl_context(Tls(authority.ca, cert, key.read_bytes()))
 
