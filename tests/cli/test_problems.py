@@ -1,4 +1,8 @@
-"""`coord doctor` and `coord config status` print the problems that processes report."""
+"""`coord doctor` and `coord config status` print the problems that processes report.
+
+`store_process` writes the process key of an imaginary process, "web1 (pid 7)", with a list of problems.
+`cli(*words)` runs a command, and returns its exit code, standard output and standard error.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,11 @@ def cli(capsys, endpoint: str, prefix: bytes):
 
 
 def test_doctor_escapes_a_problem_and_names_its_processes_in_json(client, cli):
-    store_process(client, [problem("config", "/app/", "\x1b[2J\n\ud800", severity="warning", error="OSError")])
+    unprintable = "\x1b[2J\n\ud800"  # the code that clears a terminal, a newline and a lone surrogate
+    store_process(client, [problem("config", "/app/", message=unprintable, severity="warning", error="OSError")])
 
     status, output, _ = cli("doctor")
-    assert status == 3
+    assert status == 3  # warnings, but no errors
     assert r"warning: config /app/: \x1b[2J\n\ud800 (OSError); reported by 1 process: web1 (pid 7)" in output
 
     _, output, _ = cli("-w", "json", "doctor")
