@@ -614,8 +614,10 @@ async def test_no_request_is_handled_after_earlier_ones_were_dropped() -> None:
     """The refusal drops request 2. Answering request 3 after that would leave a gap in the responses."""
     first: Pending[list[bytes]] = Pending()
 
-    client = GrpcClient(methods.LEASE_KEEP_ALIVE, lambda ctx, requests: _renewed(requests) if first.done else first)
+    def delay_the_first_response(ctx: Context, requests: list[Any]) -> list[bytes] | Pending[list[bytes]]:
+        return _renewed(requests) if first.done else first
 
+    client = GrpcClient(methods.LEASE_KEEP_ALIVE, delay_the_first_response)
     call = client.start_stream(_renewal(1), _renewal(2))
     stream = client.connection.streams[call]
     assert isinstance(stream, BatchedCall)

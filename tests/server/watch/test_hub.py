@@ -168,7 +168,7 @@ def test_a_batch_is_bounded_in_bytes_but_takes_whole_revisions(watched):
 
 
 def test_on_work_is_called_when_a_watcher_starts_lagging(watched):
-    """`on_work` tells the server to run `catch_up`. It is called only when no other watcher is lagging already."""
+    """`on_work` tells the server to run `catch_up`. A second lagging watcher does not cause another call."""
     asked = []
     watched.hub.on_work.append(lambda: asked.append(1))
     watched.put(b"k")

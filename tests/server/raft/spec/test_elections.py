@@ -395,11 +395,12 @@ def test_a_member_with_a_leader_ignores_pre_votes():
     group.campaign(1)
     group.isolate(1)
 
-    # n2 still believes in n1 and ignores n3. n3 has given up on n1, so it votes for n2.
+    # n2 still believes in n1, so it ignores the pre-vote of n3.
     group.campaign(3)
     assert group[3].role == PRE_CANDIDATE
     assert group[2].role == FOLLOWER
 
+    # By campaigning, n3 has given up on n1. So it votes for n2.
     group.campaign(2)
     assert group[2].role == LEADER
     assert group[3].role == FOLLOWER
