@@ -326,7 +326,7 @@ def test_receive_without_waiting(client: Any) -> None:
 
 def test_close_ends_an_iteration_that_reads_kept_messages(sandbox: Sandbox, client: DirectBackend) -> None:
     """With `from_revision`, a subscription first reads the stored messages. If it is closed during that phase, it must
-    end without starting a watch.
+    end and leave no watch open.
     """
     subscription = Topic(client, "t").subscribe(from_revision=1).open()
 
