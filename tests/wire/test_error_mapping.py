@@ -1,7 +1,7 @@
 """Translation of gRPC statuses to errors, especially whether a write may have taken effect.
 
 `lookup` returns what a status means, such as whether the request may be retried, and `error` builds the exception that
-the user gets. The statuses in `WITHOUT_EFFECT` show that the request was not carried out. After those in
+the user gets. The statuses in `WITHOUT_EFFECT` show that the request was not applied. After those in
 `UNKNOWN_OUTCOME` it may have been. `REFUSED` pairs each definite refusal with its exception class.
 """
 

@@ -86,7 +86,7 @@ def test_metadata_is_accepted(wire, prefix, metadata):
 
 
 def test_many_concurrent_calls_on_one_channel(wire, prefix):
-    """200 puts are in flight at once. Each must get its own revision, and the revisions must have no gap."""
+    """200 puts are sent concurrently. Each must get its own revision, and the revisions must have no gap."""
     put = wire.channel.unary_unary("/etcdserverpb.KV/Put", response_deserializer=rpc_pb2.PutResponse.FromString)
     calls = [
         put.future(rpc_pb2.PutRequest(key=prefix + b"%d" % number).SerializeToString(), timeout=10)

@@ -117,7 +117,7 @@ def test_batches_shrink_to_the_limit_of_the_server(fresh_server: Callable[..., S
 
 def test_a_busy_worker_watches_only_on_etcd_and_until_it_stops(client: coord.Client, server_kind: str) -> None:
     """The worker's only slot is busy, and `watches` holds the client's open watches. Only on etcd does it keep watching
-    the queue. `stop` must close that watch at once, and the one for cancellations when the job has ended.
+    the queue. `stop` must close that watch immediately, and the one for cancellations when the job has ended.
     """
     mail = client.queue("mail")
     running = threading.Event()

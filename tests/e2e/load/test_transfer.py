@@ -54,7 +54,7 @@ def test_an_interrupted_transfer_resumes(behind: tuple[Fleet, Slot]) -> None:
 
     # Break the connection twice, and then kill the receiver.
     for share in (0.2, 0.4):
-        until(lambda: sent[first_pid] > share * PAYLOAD, "a part of the state")  # noqa: B023  # called at once
+        until(lambda: sent[first_pid] > share * PAYLOAD, "a part of the state")  # noqa: B023  # called immediately
         leader.proxy.break_connections(first_pid)
 
     until(lambda: sent[first_pid] > 0.7 * PAYLOAD, "more of the state")

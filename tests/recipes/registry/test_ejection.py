@@ -35,7 +35,7 @@ def test_each_ejection_is_longer_up_to_a_limit() -> None:
 
 
 def test_failures_during_an_ejection_do_not_count() -> None:
-    """The later failures are of calls that were already under way. The ejection still ends 5 s after the first."""
+    """The later failures are of calls that were already in progress. The ejection still ends 5 s after the first."""
     ejections = Ejections(first=5)
     for now in (0.0, 1.0, 4.9):
         ejections.failed(b"a", now)
