@@ -114,6 +114,42 @@ def test_a_key_is_not_reused_if_a_creation_may_arrive_late() -> None:
     assert next_key(driver) != ticket.key
 
 
+def test_a_deletion_that_finds_the_key_settles_its_only_creation() -> None:
+    """The creation got no response, but it has evidently arrived. Its revision is unknown, so the key is not reused."""
+    driver = ManualDriver()
+    ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
+    driver.keeper.ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
+
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now() + 1)
+    driver.keeper.ledger.deleted(ticket, sent=driver.clock.now(), found=True)
+
+    assert ticket.owner is TicketOwner.NOBODY
+    assert deletions_during(driver, seconds=60) == []
+    assert next_key(driver) != ticket.key
+
+
+@pytest.mark.parametrize("doubt", ["nothing found", "two creations", "handed over"])
+def test_a_deletion_is_repeated_unless_it_proves_that_the_last_creation_has_arrived(doubt: str) -> None:
+    """The key that the deletion has found may come from an earlier creation, or from the other side of a handover."""
+    driver = ManualDriver()
+    ledger = driver.keeper.ledger
+    ticket = ledger.new_ticket(driver.session(), b"n", again=True)
+
+    if doubt == "two creations":
+        ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
+        ledger.end_creation(ticket)
+    if doubt == "handed over":
+        ledger.hand_over(ticket, b"value")
+
+    # The last creation gets no response.
+    ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
+    ledger.release(ticket, delete_at=driver.clock.now() + 1)
+    ledger.deleted(ticket, sent=driver.clock.now(), found=doubt != "nothing found")
+
+    assert len(deletions_during(driver, seconds=60)) > 1
+    assert next_key(driver) != ticket.key
+
+
 def test_a_key_is_not_reused_if_the_keeper_deleted_it() -> None:
     """The caller's own deletion was never acknowledged. It may still arrive, and delete the next user's key."""
     driver = ManualDriver()

@@ -31,7 +31,7 @@ class MemberApi:
         self.state = member.state
         self.table = Table(
             [
-                *KvApi(member.replica, member.compaction_finished, max_txn_ops=4).routes(),
+                *KvApi(member.replica, member.compaction_finished, max_txn_ops=4, max_streams=100).routes(),
                 *LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS).routes(),
                 *WatchApi(member.replica, lambda _: ANONYMOUS, progress_interval_s=600).routes(),
                 *ClusterApi(member).routes(),
