@@ -21,7 +21,6 @@ from coord._backend.requests import Commit, Request
 from coord._core.durations import CALL_SECONDS
 from coord._core.model import BackgroundFailure, TxnResult
 from coord._core.problems import PROBLEMS_MAX, Problem, warnings_first, with_problems
-from coord._core.weak import live_keys
 from coord.errors import CoordError, LeaseNotFound, RequestRefused
 from coord.ops import Txn, exists
 
@@ -85,14 +84,15 @@ class ProblemPublisher:
 
     def __init__(self, failures: Callable[[], list[BackgroundFailure]]) -> None:
         self._failures = failures
-        self._reports = weakref.WeakKeyDictionary[ProblemReport, None]()
+        self._reports: set[weakref.ref[ProblemReport]] = set()
         self._session: Session | None = None  # whose process key has the list
         self._stored: list[Problem] | None = []  # None if the outcome of the last write is unknown
         self._next_check = -math.inf
 
     def add(self, report: ProblemReport) -> None:
         """Publish the problems of a report from now on."""
-        self._reports[report] = None
+        # Not a `WeakSet`, whose callback is Python code: an exception that a signal handler raises there is ignored.
+        self._reports.add(weakref.ref(report, self._reports.discard))
 
     @property
     def wake_at(self) -> float:
@@ -132,7 +132,10 @@ class ProblemPublisher:
 
     def _current_problems(self, now: float) -> list[Problem]:
         """Return the list as it should be stored."""
-        problems = {problem for report in live_keys(self._reports) if (problem := report.problem_at(now))}
+        references = self._reports.copy()  # other threads add and remove reports
+        reports = [report for reference in references if (report := reference()) is not None]
+
+        problems = {problem for report in reports if (problem := report.problem_at(now))}
         problems.update(_problem_of(failure) for failure in self._failures())
 
         distinct = {problem.shortened() for problem in problems}

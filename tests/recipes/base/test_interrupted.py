@@ -23,7 +23,7 @@ import pytest
 
 from coord._client.background import AsyncBackgroundTasks
 from coord._core.coroutines import run_blocking
-from coord.errors import ClosedError
+from coord.errors import ClosedError, NoInstances
 from coord.ops import Get
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._methods import AsyncRecipes
@@ -179,6 +179,24 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         if completed:
             assert number > 20, "too few moments were tried"
             return
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_pick_without_an_instance_does_not_swallow_the_exception_of_a_signal_handler() -> None:
+    """The call reports its wait for `doctor`. Python would ignore an exception in a weak reference's callback."""
+    view = Client(Sandbox()).discover("orders").open()
+
+    try:
+        for number in itertools.count():
+            handler = Handler(number)
+            with contextlib.suppress(Interrupted):
+                with handler, contextlib.suppress(NoInstances):
+                    view.pick(timeout=0)
+
+                assert handler.left >= 0, f"the exception at point {number} was swallowed"
+                break
+    finally:
+        gc.enable()
 
 
 # --- cancellations
