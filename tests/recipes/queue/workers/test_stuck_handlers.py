@@ -84,6 +84,22 @@ def test_a_worker_that_raises_immediately_does_not_log_that_it_waits(
     assert WAITS not in caplog.text
 
 
+def test_a_started_worker_logs_that_its_handlers_have_timed_out_and_waits(
+    client: coord.Client, hanging: Hanging, caplog: pytest.LogCaptureFixture
+) -> None:
+    mail = client.queue("mail", visibility_timeout=HOUR, max_attempts=1)
+    *_, last = mail.put_many(range(3))
+    mail.consume(hanging).start()
+
+    hanging.next_job().extend(0)
+    hanging.next_job().extend(0)
+    until(lambda: WAITS in caplog.text, "the worker reports its stuck handlers")
+    hanging.release.set()
+
+    assert f"stuck past their visibility_timeout; {WAITS}" in caplog.text
+    assert mail.wait(last, timeout=PATIENCE)
+
+
 def test_without_a_timeout_cancellations_do_not_end_a_worker(
     client: coord.Client, hanging: Hanging, caplog: pytest.LogCaptureFixture
 ) -> None:
