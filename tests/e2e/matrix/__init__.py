@@ -1,6 +1,7 @@
 """The matrix: every recipe x {blocking, asyncio} x {bundled, etcd} x {situations}.
 
-    nox -s "e2e(matrix)"                               # all of it, with a table at the end
+    nox -s "e2e(faults)"                               # on the bundled server, with a table at the end
+    nox -s "e2e(matrix)"                               # the same on etcd
     pytest tests/e2e/matrix --recipes=lock --servers=bundled
 
 Each recipe has one scenario for its blocking and asyncio classes. The clients run in child processes, so that they can

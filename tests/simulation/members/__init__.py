@@ -7,6 +7,7 @@ sockets, threads and disk syncs are replaced. A single seed determines the whole
 - `machine`: runs a server on them. `budgets` shrinks its limits and checks each turn of its loop.
 - `clients` send requests over `channel`, and `history` checks the responses.
 - `faults` injects failures, `membership` adds, wipes and destroys machines, and `recovery` loses the quorum.
-- `simulation` runs one schedule from start to finish.
+- `times` makes the wall clocks differ and step, and checks that all members record the same times.
+- `simulation` runs one schedule from start to finish, and `runner` runs many.
 - `defects` reintroduces bugs into the server, to show that the simulator finds them.
 """

@@ -13,6 +13,8 @@ settings, and then every delay, loss and crash. Time is virtual, so 2000 steps t
     faults               crashes, power loss, pauses, slow disks, partitions, transfers and campaigns
     rules                checks after every step
     ending               the final phase: all faults are repaired, and the group must recover and remain stable
+    mutants              known defects, which the simulator must find
+    group_mutants        the same for membership, snapshots and reads
 
 The disk gives the guarantees of the write-ahead log (`coord.server.storage.wal.log`): a batch is complete or missing,
 and a commit index that needs no sync is written with the next batch or lost. `coord.server.raft.consensus` describes
