@@ -183,8 +183,8 @@ def test_a_hold_ends_before_the_client_suspects_its_member() -> None:
 
 @pytest.mark.parametrize(
     ("key", "lease"),
-    [(b"lock/name", 0), (b"lock/0-1", 0), (b"lock/nested/a-1", LEASE)],
-    ids=["data", "data like a contender", "nested lock"],
+    [(b"lock/name", 0), (b"lock/0-1", 0), (b"lock/a/status", LEASE), (b"lock/nested/a-1", LEASE)],
+    ids=["data", "data like a contender", "data below its lease's ID", "nested lock"],
 )
 async def test_a_join_is_not_held_if_other_keys_are_under_the_name(queue: Queue, key: bytes, lease: int) -> None:
     queue.put(key, lease=lease)
