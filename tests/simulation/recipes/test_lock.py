@@ -57,3 +57,16 @@ def test_each_handover_among_a_thousand_waiters_wakes_one_and_takes_two_requests
 
     # The holder's delete, and the woken waiter's read.
     assert [crowd.sent[fence] for fence in crowd.entered] == [2] * 1000 + [1]
+
+
+def test_a_waiter_needs_no_watch_if_its_turn_comes_while_its_join_is_held() -> None:
+    """Three callers join at once. The second's turn comes after 0.06 s, within the hold, and the third's too late."""
+    scenario = LockScenario(FirstChoices(), Shape(programs=(1, 2), hold=0.06))
+    scenario.world.turns.should_hold = lambda: True
+    woken_after: list[int] = []  # how many callers had entered when a watcher was woken
+    scenario.world.woken_checks.append(lambda *_: woken_after.append(len(scenario.entered)))
+
+    scenario.run()
+
+    assert len(scenario.entered) == 3
+    assert woken_after == [2]

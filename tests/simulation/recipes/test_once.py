@@ -11,7 +11,7 @@ from tests.simulation.recipes.simulator.choices import FirstChoices
 
 def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:
     # Regression: the body was entered although the response arrived after the lease had expired.
-    build(399).run()
+    build(320).run()
 
 
 def test_requests() -> None:

@@ -1,7 +1,7 @@
 """Simulates a lock: one owner at a time, in request order.
 
 The invariants are listed in `tests.simulation.recipes.scenarios.contention`. In addition, a late request never deletes
-a key that has been reused.
+a key that has been reused, and nobody enters whose key was never the oldest, even if its lease was revoked.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import random
 from dataclasses import dataclass
 
 from coord._core.model import EventKind, WatchEvent
+from coord.recipes._base.ownership.guard import GuardBase
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
@@ -41,7 +42,10 @@ class LockScenario(Contention):
         self.shape = shape
         self._written_by: dict[bytes, int] = {}  # the ordinal of the request
         self._deleted_late: list[bytes] = []
+        self._queue: dict[bytes, int] = {}  # the create revision of each key
+        self._were_first: set[int] = set()  # the create revisions of the keys that have been the oldest
         self.world.server.listeners.append(self._record_late_deletions)
+        self.world.server.listeners.append(self._record_first)
 
         for programs in shape.programs:
             client = self.world.add_client()
@@ -53,6 +57,22 @@ class LockScenario(Contention):
         shape = self.shape
         line = WaitQueue(client.backend, lock_rules(NAME))
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
+
+    def enter(self, guard: GuardBase) -> None:
+        """Also check a caller whose lease was revoked: it may be unaware of that, but its turn must have come."""
+        super().enter(guard)
+        if guard.fence not in self._were_first:
+            raise Violation(f"{guard!r} entered although its key was never first")
+
+    def _record_first(self, _revision: int, events: list[WatchEvent]) -> None:
+        for event in events:
+            if event.kind is EventKind.DELETE:
+                self._queue.pop(event.item.key, None)
+            elif event.item.key.startswith(NAME + b"/"):
+                self._queue[event.item.key] = event.item.create_revision
+
+        if self._queue:
+            self._were_first.add(min(self._queue.values()))
 
     def _record_late_deletions(self, _revision: int, events: list[WatchEvent]) -> None:
         message = self.world.net.executing

@@ -42,6 +42,10 @@ class Choices(Protocol):
         """Return an integer in ``range(below)``."""
         ...
 
+    def toss(self) -> bool:
+        """Return whether to do something optional."""
+        ...
+
 
 class RandomChoices:
     """Seeded random decisions."""
@@ -68,6 +72,10 @@ class RandomChoices:
         self.trace = ((self.trace ^ chosen) * _PRIME) & _MASK
         return chosen
 
+    def toss(self) -> bool:
+        """Return True half of the time."""
+        return self.number(2) == 1
+
 
 class FirstChoices:
     """Deterministic decisions: always the first non-fault event, and always the same number.
@@ -90,3 +98,7 @@ class FirstChoices:
         """Return the fixed number."""
         self.asked = self.asked or below > 1
         return min(self._number, below - 1)
+
+    def toss(self) -> bool:
+        """Return False whatever the fixed number is, so that all runs of a sweep are equal up to their fault."""
+        return False
