@@ -10,6 +10,7 @@ Diagnosis must never endanger ownership, so:
 
 from __future__ import annotations
 
+import heapq
 import math
 import weakref
 from collections.abc import Callable, Sequence
@@ -138,8 +139,10 @@ class ProblemPublisher:
         problems = {problem for report in reports if (problem := report.problem_at(now))}
         problems.update(_problem_of(failure) for failure in self._failures())
 
-        distinct = {problem.shortened() for problem in problems}
-        return warnings_first(distinct)[:PROBLEMS_MAX]
+        # Select before copying. Copies of 10,000 problems start a garbage collection, which delays the renewals.
+        listed = heapq.nsmallest(PROBLEMS_MAX, problems, key=warnings_first)
+        distinct = {problem.shortened() for problem in listed}
+        return sorted(distinct, key=warnings_first)
 
     def _write_done(
         self,

@@ -47,9 +47,9 @@ class Problem(NamedTuple):
         )
 
 
-def warnings_first(problems: Iterable[Problem]) -> list[Problem]:
-    """Sort problems by their severity. Errors precede waits, so that many waits cannot displace them from a list."""
-    return sorted(problems, key=lambda problem: (problem.severity != "warning", not problem.error, problem))
+def warnings_first(problem: Problem) -> tuple[bool, bool, Problem]:
+    """Return a problem's sort key. Errors precede waits, so that many waits cannot displace them from a list."""
+    return problem.severity != "warning", not problem.error, problem
 
 
 def with_problems(process_key: Put, problems: Sequence[Problem]) -> Put:

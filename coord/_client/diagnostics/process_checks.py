@@ -68,7 +68,8 @@ def merge_problems(process_keys: Iterable[KeyValue]) -> Reporters:
 
 def check_processes(reporters: Reporters) -> list[Finding]:
     """Report each problem once, with the processes that have it."""
-    findings = [_finding_for(problem, sorted(reporters[problem])) for problem in warnings_first(reporters)]
+    problems = sorted(reporters, key=warnings_first)
+    findings = [_finding_for(problem, sorted(reporters[problem])) for problem in problems]
     return first_findings(findings, "problems that processes report")
 
 
