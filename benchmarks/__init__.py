@@ -11,6 +11,7 @@ Measuring and reporting::
 What the suites run::
 
     programs       starts the servers
+    slow_disk      delays the syncs of a server, with the library in slow_disk.c
     processes      child processes that exchange messages with a suite
     rivals         the locks under comparison
     etcd_clients   the etcd clients under comparison

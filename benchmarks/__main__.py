@@ -11,6 +11,7 @@ from benchmarks.measuring import Run
 from benchmarks.suites import (
     clients,
     contention,
+    disks,
     failover,
     gaps,
     growth,
@@ -31,6 +32,7 @@ SUITES = {
     "overload": overload,
     "recipes": recipes,
     "queues": queues,
+    "disks": disks,
     "clients": clients,
     "failover": failover,
     "gaps": gaps,

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from benchmarks.slow_disk import CompilerMissing
 from tests.support.golang import GoMissing
 from tests.support.servers import ServerMissing
 
@@ -70,7 +71,7 @@ class Run:
         except Stalled as error:
             self.stalls.append(what)
             print(f"  STALLED {what}: {error}", flush=True)
-        except (ServerMissing, GoMissing, ModuleNotFoundError) as error:
+        except (ServerMissing, GoMissing, CompilerMissing, ModuleNotFoundError) as error:
             self.failures.append(what)
             print(f"  SKIPPED {what}: {error}. docs/performance.md lists what to install.", flush=True)
         except Exception:  # noqa: BLE001 - the remaining measurements are still useful

@@ -9,6 +9,7 @@ from functools import partial
 from benchmarks import etcd_clients
 from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, Suite, advantage, medians
+from benchmarks.suites.disks import delayed
 from tests.support.servers import ROOT
 
 PATH = ROOT / "docs" / "performance.md"
@@ -74,6 +75,19 @@ def client_rows(figures: dict[str, Series]) -> list[list[str]]:
     return rows
 
 
+def disk_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each figure, with coord, the alternative and their ratio on each of the two disks."""
+    columns = ["coord", "alternative", "ratio"]
+    rows = [["", "compared with", *columns, *map(delayed, columns)]]
+    for label, series in figures.items():
+        other = next((name for name in series["rounds"] if not name.startswith("coord")), MISSING)
+        row = [f"{label} ({series['unit']})", other]
+        for ours, theirs in [("coord", other), (delayed("coord"), delayed(other))]:
+            row += [value(series, ours), value(series, theirs), ratio(series, theirs, subject=ours)]
+        rows.append(row)
+    return rows
+
+
 ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "server": server_rows,
     "locks": lock_rows,
@@ -83,6 +97,7 @@ ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "overload": subject_rows,
     "profile": subject_rows,
     "queues": subject_rows,
+    "disks": disk_rows,
     "gaps": subject_rows,
     "growth": subject_rows,
 }

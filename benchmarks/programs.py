@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -51,8 +51,8 @@ def directory() -> Iterator[str]:
 
 
 @contextmanager
-def coord_or_etcd(kind: str) -> Iterator[str]:
-    with servers.running(kind) as server:
+def coord_or_etcd(kind: str, *, env: Mapping[str, str] | None = None) -> Iterator[str]:
+    with servers.running(kind, env=env) as server:
         yield server.endpoint
 
 
@@ -73,14 +73,14 @@ def local_settings(path: str) -> dict[str, str]:
 
 
 @contextmanager
-def redis(*, synced: bool) -> Iterator[str]:
+def redis(*, synced: bool, env: Mapping[str, str] | None = None) -> Iterator[str]:
     if not shutil.which("redis-server"):
         raise ServerMissing("Redis is not installed (Debian: redis-server)")
     with directory() as path, closing(Port()) as port:
         command = ["redis-server", "--bind", HOST, "--port", str(port.number), "--dir", path, "--save", ""]
         if synced:
             command += ["--appendonly", "yes", "--appendfsync", "always"]
-        with _serving(command, port) as address:
+        with _serving(command, port, env) as address:
             yield address
 
 
@@ -106,13 +106,14 @@ def zookeeper() -> Iterator[str]:
 
 
 @contextmanager
-def _serving(command: Sequence[str], port: Port) -> Iterator[str]:
+def _serving(command: Sequence[str], port: Port, env: Mapping[str, str] | None = None) -> Iterator[str]:
     def listening() -> bool:
         with socket.socket() as probe:
             return probe.connect_ex((HOST, port.number)) == 0
 
-    quiet = subprocess.DEVNULL
-    with subprocess.Popen(["setpriv", "--pdeathsig=KILL", *command], stdout=quiet, stderr=quiet) as process:
+    argv = ["setpriv", "--pdeathsig=KILL", *command]
+    environment = {**os.environ, **(env or {})}
+    with subprocess.Popen(argv, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             until(listening, f"{command[0]} to listen")
             yield f"{HOST}:{port.number}"

@@ -13,6 +13,7 @@ from typing import NotRequired, TypedDict
 import psutil
 
 import coord
+from benchmarks import slow_disk
 from benchmarks.measuring import Run
 from tests.support.servers import ROOT
 
@@ -53,10 +54,9 @@ def save(name: str, run: Run) -> None:
         )
         for figure, subjects in run.samples.items()
     }
-    memory = psutil.virtual_memory().total / 2**30
     suite = Suite(
         date=datetime.date.today().isoformat(),
-        machine=f"{platform.system()} on {platform.machine()}, {os.cpu_count()} cores, {memory:.0f} GiB",
+        machine=describe_machine(),
         versions={"coord": coord_version(), "Python": platform.python_version(), **run.versions},
         quick=run.quick,
         failures=run.failures,
@@ -64,6 +64,13 @@ def save(name: str, run: Run) -> None:
         figures=figures,
     )
     PATH.write_text(json.dumps(load() | {name: suite}, indent=1) + "\n", encoding="utf-8")
+
+
+def describe_machine() -> str:
+    system = f"{platform.system()} on {platform.machine()}"
+    memory = psutil.virtual_memory().total / 2**30
+    sync = slow_disk.sync_milliseconds()
+    return f"{system}, {os.cpu_count()} cores, {memory:.0f} GiB, {sync:.2f} ms per disk sync"
 
 
 def coord_version() -> str:

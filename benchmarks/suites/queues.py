@@ -28,6 +28,9 @@ JOBS = 2000
 SECONDS = 2.0
 ITEM = "x" * 100
 
+ENQUEUE_ALONE = Figure("enqueue, 1 task", "per second", higher_is_better=True)
+ENQUEUE_TOGETHER = Figure("enqueue, 32 tasks", "per second", higher_is_better=True)
+
 
 class Library(NamedTuple):
     """Enqueues one job, and runs a worker with a given concurrency."""
@@ -142,8 +145,8 @@ WORKLOADS: dict[Figure, Callable[..., Awaitable[float]]] = {
         Figure(f"concurrency {n}", "jobs per second", higher_is_better=True): partial(drain, slots=n)
         for n in (1, 16, 64)
     },
-    Figure("enqueue, 1 task", "per second", higher_is_better=True): partial(enqueue, tasks=1),
-    Figure("enqueue, 32 tasks", "per second", higher_is_better=True): partial(enqueue, tasks=32),
+    ENQUEUE_ALONE: partial(enqueue, tasks=1),
+    ENQUEUE_TOGETHER: partial(enqueue, tasks=32),
     Figure("wake an idle worker", "ms"): wake,
 }
 

@@ -22,6 +22,7 @@ PROCESSES = (1, 8, 32)
 SECONDS = 1.5
 JOBS = 12_000  # more than either side can complete in that time
 ITEM = "x" * 100
+HOLD_SECONDS = 0.005
 
 TABLES = """
 DROP TABLE IF EXISTS jobs, counter;
@@ -45,11 +46,13 @@ class Workload(NamedTuple):
         recipe: Creates the recipe with a given name, and returns a function that performs the operation.
         sql: Performs the operation in PostgreSQL.
         jobs: The number of jobs that must be waiting beforehand.
+        processes: The numbers of processes to measure it with.
     """
 
     recipe: Callable[[coord.Client, str], Callable[[], object]]
     sql: Callable[[Database], object]
     jobs: int = 0
+    processes: tuple[int, ...] = PROCESSES
 
 
 def complete_job(queue: coord.Queue[Any]) -> None:
@@ -61,14 +64,17 @@ def complete_row(database: Database) -> None:
     database.execute("DELETE FROM jobs WHERE id = %s", database.execute(CLAIM).fetchone())
 
 
-def cycle_lock(lock: coord.Lock) -> None:
+def cycle_lock(lock: coord.Lock, hold: float = 0) -> None:
     with lock:
-        pass
+        if hold:
+            time.sleep(hold)
 
 
-def cycle_advisory_lock(database: Database) -> None:
+def cycle_advisory_lock(database: Database, hold: float = 0) -> None:
     database.execute("SELECT pg_advisory_lock(1)")
     database.execute(INCREMENT)  # a fencing token
+    if hold:
+        time.sleep(hold)
     database.execute("SELECT pg_advisory_unlock(1)")
 
 
@@ -85,6 +91,11 @@ WORKLOADS = {
         lambda client, name: client.rate_limit(name, 10**6, per=1).acquire, lambda database: database.execute(INCREMENT)
     ),
     "lock": Workload(lambda client, name: partial(cycle_lock, client.lock(name)), cycle_advisory_lock),
+    "lock held for 5 ms": Workload(
+        lambda client, name: partial(cycle_lock, client.lock(name), HOLD_SECONDS),
+        partial(cycle_advisory_lock, hold=HOLD_SECONDS),
+        processes=(32,),
+    ),
 }
 
 
@@ -93,14 +104,19 @@ def measure(run: Run) -> None:
     with programs.coord_or_etcd("bundled") as endpoint, running_postgres(durable=True) as address:
         url = f"postgresql://{address}/postgres"
         for workload in WORKLOADS:
-            for processes in PROCESSES[:2] if run.quick else PROCESSES:
-                noun = "process" if processes == 1 else "processes"
-                figure = Figure(f"{workload}, {processes} {noun}", "per second", higher_is_better=True)
+            counts = WORKLOADS[workload].processes
+            for processes in counts[:2] if run.quick else counts:
+                figure = figure_of(workload, processes)
                 subjects = {
                     "coord": partial(measure_coord, figure, endpoint, workload, processes),
                     "PostgreSQL": partial(measure_postgres, figure, url, workload, processes),
                 }
                 run.compare(figure.label, subjects, rounds=3)
+
+
+def figure_of(workload: str, processes: int) -> Figure:
+    noun = "process" if processes == 1 else "processes"
+    return Figure(f"{workload}, {processes} {noun}", "per second", higher_is_better=True)
 
 
 def measure_coord(figure: Figure, endpoint: str, workload: str, processes: int) -> Sample:

@@ -6,19 +6,21 @@ of a lock, with its times in seconds.
 
 from __future__ import annotations
 
+import shutil
 import sys
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import coord
-from benchmarks import floor, page, results, sampler
+from benchmarks import floor, page, results, sampler, slow_disk
 from benchmarks.__main__ import SUITES
 from benchmarks.measuring import MAX_FAILURES, Figure, Run
-from benchmarks.suites import clients
+from benchmarks.suites import clients, disks
 from benchmarks.suites.locks import HANDOVER, IN_ORDER, LONGEST_WAIT, Turn, summarize
-from tests.support.servers import ROOT, running_cluster
+from tests.support.servers import ROOT, running, running_cluster
 
 
 def test_the_page_shows_the_saved_results() -> None:
@@ -74,6 +76,42 @@ def test_a_client_is_compared_with_our_client_of_the_same_kind() -> None:
     rounds = {"coord": [1.0], "etcd3gw": [6.0], "coord.aio": [2.0], "aetcd": [6.0]}
     _, *rows = page.client_rows({"get": results.Series(unit="ms", higher_is_better=False, rounds=rounds)})
     assert [ratio for _, _, ratio in rows] == ["1.00", "6.00", "1.00", "3.00"]
+
+
+def test_each_disk_has_its_own_ratio() -> None:
+    """coord takes four times as long as Redis without the delay, and twice as long with it."""
+    rounds = {"coord": [4.0], "Redis": [1.0], "coord, +2 ms": [10.0], "Redis, +2 ms": [5.0]}
+
+    _, row = page.disk_rows({"lock": results.Series(unit="ms", higher_is_better=False, rounds=rounds)})
+
+    assert row == ["lock (ms)", "Redis", "4", "1", "0.25", "10", "5", "0.50"]
+
+
+@pytest.mark.linux
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+def test_the_slow_disk_notices_a_server_that_escapes_its_delay() -> None:
+    """Of two servers, only the first is started with the library that delays syncs."""
+    with slow_disk.compiled() as disk:
+        with running("bundled", env=disk.environment) as server, coord.connect(server.endpoint) as client:
+            disk.check("coord", partial(client.put, "k", "v"))
+
+        with running("bundled") as server, coord.connect(server.endpoint) as client:
+            write = partial(client.put, "k", "v")
+            with pytest.raises(RuntimeError, match="100 writes caused 0 delayed syncs"):
+                disk.check("coord", write)
+
+
+def test_the_slow_disk_is_skipped_without_a_compiler(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    run = Run()
+
+    with run.attempt("disks"):
+        disks.measure(run)
+
+    assert "SKIPPED disks: simulating a slow disk needs a C compiler" in capsys.readouterr().out
+    assert not run.samples
 
 
 def test_a_turn_that_overtakes_a_waiter_is_out_of_order() -> None:

@@ -8,7 +8,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 import psycopg
@@ -41,8 +41,13 @@ def _answers(url: str) -> bool:
 
 
 @contextmanager
-def running_postgres(*, durable: bool = False) -> Iterator[str]:
-    """Yield the address of a server: ``postgres@127.0.0.1:20123``. It syncs its log only if `durable` is set."""
+def running_postgres(*, durable: bool = False, env: Mapping[str, str] | None = None) -> Iterator[str]:
+    """Yield the address of a server: ``postgres@127.0.0.1:20123``.
+
+    Args:
+        durable: Whether the server syncs its log.
+        env: Additional environment variables.
+    """
     initdb = find_program("initdb")
     server = find_program("postgres")
     launcher = ["setpriv", *AS_POSTGRES, "--pdeathsig=QUIT"]  # the server exits with this process
@@ -68,7 +73,8 @@ def running_postgres(*, durable: bool = False) -> Iterator[str]:
         for setting in settings:
             argv += ["-c", setting]
 
-        with open(f"{folder}/log", "w") as log, subprocess.Popen(argv, stderr=log, cwd="/") as process:
+        environment = {**os.environ, **(env or {})}
+        with open(f"{folder}/log", "w") as log, subprocess.Popen(argv, env=environment, stderr=log, cwd="/") as process:
             address = f"postgres@127.0.0.1:{port.number}"
             try:
                 until(lambda: _answers(f"postgresql://{address}/postgres"), "PostgreSQL answers")
