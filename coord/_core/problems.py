@@ -7,7 +7,7 @@ Recipes report problems through `coord.recipes._base.problems`, the keeper publi
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
 from coord._core.ops import Put
