@@ -59,7 +59,10 @@ async def enable_authentication(api: MemberApi) -> None:
     api.table.authorizer = authenticator = Authenticator(replica, None, certificates=False)
     leases = LeaseApi(replica, api.member.network.ask_leader, authenticator.identify)
     locks = ConcurrencyApi(
-        KvApi(replica, Mock(), max_txn_ops=4), leases, api.state.watch_hub, authenticator.identify_first
+        KvApi(replica, Mock(), max_txn_ops=4, max_streams=100),
+        leases,
+        api.state.watch_hub,
+        authenticator.identify_first,
     )
     api.table.routes |= {route.method.path: route for route in locks.routes()}
 
@@ -131,7 +134,7 @@ async def test_a_waiting_call_gains_nothing_if_required_authentication_is_disabl
     requests = [*KV_WRITES, (methods.KV_RANGE, {"key": b"k"})]
     await enable_authentication(api)
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)
-    kv = KvApi(api.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)
+    kv = KvApi(api.replica, Mock(), max_txn_ops=4, max_streams=100, admit=authenticator.admit)
     api.table.routes |= {route.method.path: route for route in kv.routes()}
     barrier = hold_read_barrier(api, monkeypatch)
 
@@ -159,7 +162,7 @@ async def test_a_permitted_read_is_admitted_again_after_it_has_waited(
     await enable_authentication(api)
     await api.replica.propose(user="root", user_grant_role=pb.AuthUserGrantRoleRequest(user="ann", role="root"))
     api.table.authorizer = authenticator = Authenticator(api.replica, None, certificates=True, required=True)
-    kv = KvApi(api.replica, Mock(), max_txn_ops=4, admit=authenticator.admit)
+    kv = KvApi(api.replica, Mock(), max_txn_ops=4, max_streams=100, admit=authenticator.admit)
     api.table.routes |= {route.method.path: route for route in kv.routes()}
     barrier = hold_read_barrier(api, monkeypatch)
 
