@@ -60,7 +60,7 @@ def test_each_handover_among_a_thousand_waiters_wakes_one_and_takes_two_requests
 
 
 def test_a_waiter_needs_no_watch_if_its_turn_comes_while_its_join_is_held() -> None:
-    """Three callers join at once. The second's turn comes after 0.06 s, within the hold, and the third's too late."""
+    """Three callers join together. The second is first after 0.06 s, within its hold. The third needs a watch."""
     scenario = LockScenario(FirstChoices(), Shape(programs=(1, 2), hold=0.06))
     scenario.world.turns.should_hold = lambda: True
     woken_after: list[int] = []  # how many callers had entered when a watcher was woken
