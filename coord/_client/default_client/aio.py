@@ -74,6 +74,9 @@ def discard_ended_loops() -> None:
             for client in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
                 client._core.closed = True  # suppresses the unclosed-client warning
 
+                # The garbage collector could finalize a socket before its pool, which also warns.
+                client._connection.close_if_loop_ended()
+
 
 def _mark_closed_at_exit() -> None:
     """Mark the default clients of closed loops as closed, because applications are not expected to close them.

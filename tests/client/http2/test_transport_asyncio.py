@@ -16,7 +16,7 @@ import asyncio
 import gc
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
@@ -309,6 +309,24 @@ def test_a_loop_that_ends_first(server: ScriptedServer, closed: bool) -> None:
     del pool
     gc.collect()
     assert server.connections[0].ended.acquire(timeout=SECONDS)
+
+
+def test_a_pool_can_be_closed_after_its_loop_ended_while_connecting(server: ScriptedServer) -> None:
+    """Unlike `asyncio.run`, closing a loop does not cancel its tasks, and they cannot be cancelled afterwards."""
+    server.sends_settings = False
+    pool = AsyncPool(server.endpoint)
+
+    async def start_connecting() -> None:
+        while not pool._open:
+            with pytest.raises(TransportError, match="not established in time"):
+                await call(pool, seconds=0.05)
+
+    with closing(asyncio.new_event_loop()) as loop:
+        loop.set_exception_handler(lambda *_: None)  # it would log the pending task during some later test
+        loop.run_until_complete(start_connecting())
+
+    pool.close()
+    assert not pool._open
 
 
 def test_a_refused_connection_is_unreached_and_logs_nothing(

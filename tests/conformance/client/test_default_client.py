@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
 import threading
+from unittest import mock
 
 import pytest
 
 import coord.aio
+from coord._system import local_sockets
 from coord.recipes._base.ownership.guard import AsyncGuard
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
@@ -43,6 +46,27 @@ def test_the_client_of_a_finished_loop_is_closed_by_the_next_loop(
 
     asyncio.run(last())
     until(lambda: count_keepers() == before, "none is left")
+
+
+def test_the_next_loop_closes_the_socket_of_a_finished_loop(
+    server: ServerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: it was left to the garbage collector, which sometimes warned about an unclosed socket."""
+    monkeypatch.setenv("COORD_ENDPOINTS", server.endpoint)
+
+    async def job() -> tuple[coord.aio.Client, socket.socket]:
+        client = coord.aio.default_client()
+        with mock.patch.object(local_sockets, "connect", wraps=local_sockets.connect) as connect:
+            await client.get("default/job")
+        return client, connect.call_args.args[0]
+
+    # The first client stays referenced, so no finalizer can close its socket.
+    _first_client, first_socket = asyncio.run(job())
+    assert first_socket.fileno() != -1
+
+    second_client, _ = asyncio.run(job())
+    asyncio.run(second_client.close())
+    assert first_socket.fileno() == -1
 
 
 def test_a_held_lock_keeps_the_client_of_a_finished_loop_open(
