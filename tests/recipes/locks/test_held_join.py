@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import anyio
 import pytest
@@ -60,6 +61,13 @@ def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[coord.Client]:
 
 
 @pytest.fixture
+def hold() -> Iterator[mock.Mock]:
+    """A spy that the server calls for each join that asks to be held, even if the lock is free."""
+    with mock.patch.object(turns.Turns, "hold", autospec=True, side_effect=turns.Turns.hold) as spy:
+        yield spy
+
+
+@pytest.fixture
 def interruptible() -> Iterator[None]:
     """Make SIGINT raise `KeyboardInterrupt`. A shell's background jobs ignore it."""
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -100,6 +108,27 @@ def test_the_join_of_a_call_with_a_short_timeout_is_not_held(client: coord.Clien
         client.lock("stock", timeout=0.01).acquire()
 
     assert events.failed_calls == []
+
+
+def test_a_call_that_does_not_wait_does_not_ask_to_be_held(client: coord.Client, hold: mock.Mock) -> None:
+    """It joins only if the lock is free, but another contender can get in between."""
+    with client.lock("stock", timeout=0):
+        hold.assert_not_called()
+
+    with client.lock("stock"):
+        hold.assert_called_once()
+
+
+def test_an_idle_consumer_does_not_ask_to_be_held(client: coord.Client, hold: mock.Mock) -> None:
+    """Idle consumers have a wait queue too. They would use up the few responses that a member holds."""
+    queue = client.queue("mail")
+    result = in_thread(lambda: queue.take().ack())
+    wait_for_contenders(client, "mail", 1)
+
+    queue.put("hello")
+    result()
+
+    hold.assert_not_called()
 
 
 def test_the_join_of_a_semaphore_is_not_held(client: coord.Client, events: Events) -> None:
