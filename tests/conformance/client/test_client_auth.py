@@ -106,11 +106,12 @@ def test_user_in_the_arguments_and_in_the_url(auth_server: ServerProcess, api: A
 
 
 def test_wrong_password(auth_server: ServerProcess, api: Api) -> None:
-    with api.connect(auth_server.endpoint, user="root", password="no") as client:
+    with api.connect(auth_server.endpoint, user="root", password="mistyped") as client:
         with pytest.raises(AuthenticationFailed) as caught:
             api.run(client.get("a"))
         assert caught.value.user == "root"
-        assert "secret" not in repr(client)
+        assert "mistyped" not in str(caught.value)
+        assert "mistyped" not in repr(client)
 
 
 def test_no_user(auth_server: ServerProcess, api: Api) -> None:

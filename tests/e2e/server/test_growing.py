@@ -73,7 +73,7 @@ def test_one_server_becomes_three_under_load_and_survives_its_first() -> None:
             ctl = Etcdctl(etcdctl(), first.endpoint)
             grow(ctl, "second", second)
             grow(ctl, "third", third)
-            until(lambda: ctl("member", "list").count("started") == 3, "all to say their names")
+            until(lambda: ctl("member", "list").count(", started,") == 3, "all to say their names")
 
             leader = leader_of(members)
             leader.kill()
