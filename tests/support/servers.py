@@ -28,6 +28,7 @@ from types import TracebackType
 from typing import Self
 
 import grpc
+import psutil
 
 import coord
 from coord._system import files
@@ -36,6 +37,7 @@ from coord._system.sockets import prepare_to_listen
 from coord._wire import rpc_pb2
 from coord.errors import CoordError
 from tests.support import golang
+from tests.support.waiting import until
 
 KINDS = ("bundled", "etcd37", "etcd36", "etcd35", "etcd34")
 ETCD = "etcd"  # the latest available release: 3.7, or Debian's 3.4 without Go
@@ -318,8 +320,12 @@ class ServerProcess:
         return self._end(signal.SIGKILL)
 
     def pause(self) -> None:
-        """Send SIGSTOP. The process keeps its sockets open but does not respond."""
+        """Send SIGSTOP, and wait until the process has stopped. It keeps its sockets open but does not respond."""
         self.signal(signal.SIGSTOP)
+
+        # One thread receives the signal. Until it is scheduled, the others keep serving requests.
+        process = psutil.Process(self.pid)
+        until(lambda: process.status() == psutil.STATUS_STOPPED, "the server to stop")
 
     def resume(self) -> None:
         """SIGCONT after `pause`."""

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -60,20 +59,11 @@ def silent_port() -> Iterator[str]:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-def is_stopped(task: Path) -> bool:
-    """Return whether the thread with this folder in /proc is stopped."""
-    state = (task / "stat").read_text().rpartition(")")[2].split()[0]
-    return state == "T"
-
-
 @contextmanager
 def frozen(server: ServerProcess) -> Iterator[None]:
-    """Send SIGSTOP and wait until every thread has stopped."""
+    """Pause the server during the block."""
     server.pause()
     try:
-        tasks = Path(f"/proc/{server.pid}/task")
-        while not all(is_stopped(task) for task in tasks.iterdir()):
-            pass
         yield
     finally:
         server.resume()
