@@ -289,3 +289,18 @@ def test_an_outside_edit_does_not_block_a_large_configuration(client: coord.Clie
     with pytest.raises(coord.errors.RequestTooLarge, match=r"'/app/' \(5 fields, 1,602 KiB\)"):
         config.update({"name": "other"})
     assert caplog.text.count("an edit made outside coord") == 2
+
+
+def test_a_deeply_nested_value_is_invalid_until_it_is_repaired(client: coord.Client) -> None:
+    deep = '{"a":' * 600 + "1" + "}" * 600
+
+    with client.config("/app/") as config:
+        with pytest.raises(coord.ConfigInvalid, match="nested too deeply"):
+            config.update_stored({"limits": deep})
+
+        client.put("/app/limits", deep)
+        until(lambda: isinstance(config.error, coord.ConfigInvalid), "the value is rejected")
+
+        config.update({"limits": 5})
+        assert config.current == {"limits": 5}
+        assert config.error is None
