@@ -5,14 +5,15 @@ by `coord/_backend/renewal.py`.
 
 Acquiring::
 
-    wait_queue   contenders queue by create revision, and each watches the key ahead of its own
-    contended    the base classes of these recipes: their name, their options and the ``with`` block
-    owner        the description of its process that a contender stores in its key
+    wait_queue     contenders queue by create revision, and each watches the key ahead of its own
+    contended      the base classes of these recipes: their name, their options and the ``with`` block
+    owner          the description of its process that a contender stores in its key
 
 Owning::
 
-    hold         the keys that one acquisition owns, and whether they are lost
-    guard        the application's handle on a hold, with a table of its states
-    fencing      transactions that commit only while their sender owns the key
-    handover     passes a lock to another process
+    hold           the keys that one acquisition owns, and whether they are lost
+    guard          the application's handle on a hold, with a table of its states
+    guard_tables   finds the guard to release, if threads, tasks or generators share one recipe object
+    fencing        transactions that commit only while their sender owns the key
+    handover       passes a lock to another process
 """

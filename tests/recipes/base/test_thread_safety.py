@@ -26,7 +26,7 @@ from coord._core.model import LeaseState
 from coord.errors import ClosedError
 from coord.recipes import cache
 from coord.recipes._base.exactly_once import change_log, receipts
-from coord.recipes._base.ownership import contended
+from coord.recipes._base.ownership import contended, guard_tables
 from coord.recipes._base.views import view as views
 from coord.recipes._blocking.election import election, leadership
 from coord.recipes._blocking.election.election import Election
@@ -116,7 +116,7 @@ def test_blocks_and_calls_of_a_lock_release_their_own_guards(other: ThreadPoolEx
             assert mine.state is LeaseState.HELD
 
     theirs: list[Permit] = []
-    for interrupt in at_each_switch(other, (contended,), work, lambda: theirs.append(pool.__enter__())):
+    for interrupt in at_each_switch(other, (contended, guard_tables), work, lambda: theirs.append(pool.__enter__())):
         if interrupt.happened:
             their_permit = theirs.pop()
             assert their_permit.state is LeaseState.HELD
@@ -133,7 +133,7 @@ def test_threads_with_one_owners_name_release_as_often_as_they_acquired(other: T
     stock.acquire()
 
     # Both threads release once. In the last round the other thread never runs.
-    for interrupt in at_each_switch(other, (contended,), stock.release, stock.release):
+    for interrupt in at_each_switch(other, (contended, guard_tables), stock.release, stock.release):
         if not interrupt.happened:
             stock.release()
         assert not stock.contenders()

@@ -1,0 +1,105 @@
+"""Generators that share a recipe object release their own guards.
+
+`stream(recipe)` stands for the body of a streamed response. Its first step enters a block, and yields the guard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import AsyncGenerator, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+
+import coord
+from coord.types import LeaseState
+
+
+def stream(recipe: AbstractContextManager[coord.Guard]) -> Generator[coord.Guard, None, None]:
+    with recipe as held:
+        yield held
+
+
+def test_a_generator_that_has_lost_its_lock_does_not_release_its_successor(coord_client: coord.Client) -> None:
+    lock = coord_client.lock("stock")
+    first = stream(lock)
+    coord_client.lease.revoke(next(first).lease)
+
+    with lock as successor:
+        first.close()
+        assert successor.txn().commit()
+
+
+def test_a_generator_may_end_in_another_thread(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 3)
+    streams = [stream(gpus) for _ in range(3)]
+    guards = [next(body) for body in streams]
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(streams[1].close).result()
+
+    assert [held.state for held in guards] == [LeaseState.HELD, LeaseState.RELEASED, LeaseState.HELD]
+
+
+async def test_an_async_generator_may_end_in_another_task() -> None:
+    async with coord.aio.connect("memory://") as client:
+        gpus = client.semaphore("gpus", 3)
+
+        async def async_stream() -> AsyncGenerator[coord.aio.Guard, None]:
+            async with gpus as held:
+                yield held
+
+        streams = [async_stream() for _ in range(3)]
+        guards = [await anext(body) for body in streams]
+        await asyncio.ensure_future(streams[1].aclose())
+        assert [held.state for held in guards] == [LeaseState.HELD, LeaseState.RELEASED, LeaseState.HELD]
+
+        for body in streams:
+            await body.aclose()
+
+
+def test_a_context_manager_may_outlast_the_block_that_entered_it(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+
+    with ExitStack() as stack:
+        with gpus as outer:
+            inner = stack.enter_context(contextmanager(stream)(gpus))
+
+        assert outer.state is LeaseState.RELEASED
+        assert inner.state is LeaseState.HELD
+
+
+def test_a_block_with_one_end_in_a_generator_belongs_to_its_thread(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+
+    def leave() -> Iterator[None]:
+        gpus.__exit__(None, None, None)
+        yield
+
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        other = pool.submit(lambda: stack.enter_context(gpus)).result()
+        own = gpus.__enter__()
+        next(leave())
+
+        assert own.state is LeaseState.RELEASED
+        assert other.state is LeaseState.HELD
+
+
+def test_an_abandoned_generator_frees_its_lock_immediately(coord_client: coord.Client) -> None:
+    lock = coord_client.lock("stock")
+    next(stream(lock))
+    assert not lock.locked()
+
+
+def test_an_open_block_does_not_keep_the_variables_of_its_generator(coord_client: coord.Client) -> None:
+    lock = coord_client.lock("stock")
+
+    def enter() -> Iterator[weakref.ref[set[int]]]:
+        variable = {1}
+        lock.__enter__()
+        yield weakref.ref(variable)
+
+    with ExitStack() as stack:
+        (reference,) = enter()
+        stack.push(lock)
+        assert reference() is None
