@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from uuid import uuid4
 
 import pytest
 
@@ -45,15 +46,18 @@ def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], api: Ap
 def test_minority_refuses_writes_and_serves_old_reads(cluster: list[ServerProcess], api: Api) -> None:
     """Two of three members are killed.
 
-    The survivor serves serializable reads, but no linearizable ones and no writes.
+    The survivor serves serializable reads, but no linearizable ones and no writes, and confirms no ownership.
     """
     with api.connect(endpoints(cluster[:1]), timeout=PATIENCE) as client:
         api.run(client.put("minority", "x"))
+        held = api.run(client.lock(f"minority-{uuid4()}", ttl=300).acquire())
 
         for member in cluster[1:]:
             member.kill()
         try:
             assert api.run(client.get("minority", serializable=True)).text == "x"
+            with pytest.raises((CallTimeout, Unavailable)):
+                api.run(held.txn().commit(timeout=0.5))
             with pytest.raises((CallTimeout, Unavailable)):
                 api.run(client.get("minority", timeout=2))
             with pytest.raises((OutcomeUnknown, CallTimeout, Unavailable)):

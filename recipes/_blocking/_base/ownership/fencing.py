@@ -14,7 +14,7 @@ class FencedTxn(FencedTxnBase, Checked):
     """A transaction that commits only while its guard is held. If ownership is lost, neither branch is executed."""
 
     def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Commit the transaction.
+        """Commit the transaction. A quorum confirms the ownership, even if there are no operations.
 
         Raises:
             LockLost: If ownership was lost. Nothing was written.
