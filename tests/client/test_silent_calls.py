@@ -1,4 +1,4 @@
-"""A failed write of the client's problems is no sign of an outage.
+"""Neither `status()` nor a write of the client's problems begins or ends an outage.
 
 The keeper does a client's background work, such as renewing leases. It marks the write of the problems that `doctor`
 shows as `silent`.
@@ -17,6 +17,7 @@ from coord._backend.requests import Commit
 from coord._core import clock
 from coord.errors import CoordError
 from coord.ops import Put, Txn
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
@@ -41,3 +42,21 @@ def test_only_an_ordinary_write_of_the_keeper_begins_an_outage(
 
     assert (unreachable_client._reset_detector.monitor.outage is None) is silent
     assert not [record for record in caplog.records if record.levelno > logging.DEBUG]
+
+
+@pytest.mark.parametrize("during_outage", [False, True])
+def test_status_finds_a_member_that_responds(
+    unreachable_client: coord.Client, coord_client: coord.Client, during_outage: bool
+) -> None:
+    with coord.connect([*unreachable_client.endpoints, *coord_client.endpoints], timeout=PATIENCE) as client:
+        core = client._connection.core
+        dead, alive = core.endpoints.all
+        core.endpoints.current = dead
+        if during_outage:
+            core.silent(CoordError("no leader"))
+
+        assert client.status().endpoint == alive.address
+        assert (client._reset_detector.monitor.outage is not None) is during_outage
+
+        with pytest.raises(CoordError):
+            client.status(dead.url, timeout=0)
