@@ -120,6 +120,12 @@ class ProblemPublisher:
         requests.append(Commit(done, now, now + CALL_SECONDS, txn, silent=True))
         self._next_check = math.inf  # one write at a time, so that they cannot overtake each other
 
+    def retry_soon(self, now: float) -> None:
+        """Shorten the pause after a refused write, because the server has since accepted a process key."""
+        write_may_arrive = self._next_check == math.inf or self._stored is None
+        if not write_may_arrive:
+            self._next_check = min(self._next_check, now + PACE_SECONDS)
+
     def _choose_session(self, sessions: Sequence[Session]) -> Session | None:
         """Return the session whose process key gets the list. It stays the same for as long as its lease lasts."""
         # A process key that was never acknowledged is left alone: it may be forbidden, or still be on its way.

@@ -222,6 +222,26 @@ def test_a_permanent_refusal_is_reported_and_the_put_is_not_repeated() -> None:
     assert put.value == b"2"
 
 
+def test_a_key_that_has_lost_its_permission_is_put_every_ten_seconds() -> None:
+    driver = ManualDriver()
+    declaration = driver.keeper.declare(b"k", b"1", ttl=100, pace=1)
+    grant_lease(driver)
+    answer_put(driver, DONE)
+
+    # A new value does not wait for the pause, so that its caller gets the refusal instead of a timeout.
+    for value in (b"2", b"3"):
+        declaration.update(value)
+        driver.clock.advance(1)
+        answer_put(driver, error=PermissionDenied("no", code=7, text="no"))
+
+    driver.clock.advance(9)
+    assert not driver.poll()
+
+    driver.clock.advance(1)
+    answer_put(driver, DONE)
+    assert declaration.lease is not None
+
+
 def test_withdrawing_deletes_only_our_own_key() -> None:
     """The deletion requires that the key still has our lease, because another process may have written it since.
     Withdrawing twice sends only one.

@@ -17,6 +17,7 @@ from contextlib import ExitStack
 import pytest
 
 import coord
+from coord._backend import declarations, problem_publisher
 from coord.errors import AuthenticationFailed, PermissionDenied
 from coord.recipes._blocking.registry import serving
 from coord.testing.server import FaultyServer
@@ -161,3 +162,21 @@ def test_register_raises_the_refusal(root: coord.Client) -> None:
     """Unlike `serving`, `register` does not retry in the background."""
     with connect(root, password="wrong") as client, pytest.raises(AuthenticationFailed):
         client.register("orders", ADDRESS).open()
+
+
+def test_a_registration_returns_with_its_permission_and_doctor_lists_the_ended_work(
+    root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The role is removed until the lease is lost, so the process key of the next lease is refused as well."""
+    monkeypatch.setattr(declarations, "FORBIDDEN_SECONDS", 1)
+    monkeypatch.setattr(problem_publisher, "PACE_SECONDS", 0.1)
+    root.auth.grant("shop", "", prefix=True)
+
+    with connect(root, password="secret") as client, client.register("orders", ADDRESS, ttl=2):
+        root.auth.revoke_role("shop", "shop")
+        client.election("billing", ttl=2).leader_only(lambda leader: leader.ended.wait()).start()
+        until(lambda: failures(client) == [PermissionDenied] * 2, "the loop and the registration are refused")
+
+        root.auth.grant_role("shop", "shop")
+        until(lambda: root.instances("orders") and len(client.failures) == 1, "only the registration is back")
+        until(lambda: any("billing" in finding.name for finding in root.doctor()), "the loop is listed")
