@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Generic, Self, TypeVar
 
@@ -23,6 +23,7 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
     _has_consumer = False  # whether `_consume` is needed
     _consumer: Background | None = None
     _consumer_caller: object = None  # the consumer's thread or task
+    _helpers: Sequence[Background] = ()  # the tasks that a subclass starts besides the consumer
 
     def open(self) -> Self:
         """Read the current state and keep it up to date in the background until `close` is called.
@@ -33,9 +34,12 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
             UsageError: If this object is already open.
         """
         run_blocking(self._open())
+        self._start_helpers()
+        return self
+
+    def _start_helpers(self) -> None:
         if self._has_consumer:
             self._consumer = self._client._background(self._run_consumer, name=f"consume {self._label}")
-        return self
 
     def __enter__(self) -> Self:
         return self.open()
@@ -45,13 +49,20 @@ class LiveView(LiveViewBase[M], Generic[M, C]):
 
     def close(self) -> None:
         """Stop watching. Calling this again has no effect."""
-        if (running := self._stop()) is not None:
-            running.stop()
+        running = self._stop()
+        helpers, self._helpers = self._helpers, ()
 
-        consumer, self._consumer = self._consumer, None
-        # A callback that closes the view must not wait for itself.
-        if consumer is not None and caller() is not self._consumer_caller:
-            consumer.stop()
+        try:
+            if running is not None:
+                running.stop()
+
+            consumer, self._consumer = self._consumer, None
+            # A callback that closes the view must not wait for itself.
+            if consumer is not None and caller() is not self._consumer_caller:
+                consumer.stop()
+        finally:
+            for helper in helpers:
+                helper.stop()
 
     @as_coroutine
     def _run_consumer(self, backend: Backend) -> None:

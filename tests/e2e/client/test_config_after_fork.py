@@ -1,0 +1,142 @@
+"""`Config.after_fork` subscribes a forked child to the configuration that it has inherited.
+
+`in_child(code)` runs a program that opens `config` and forks, and then runs the code in the child. There, `levels`
+lists what `on_change` has received, and `writer` is a configuration of another client.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import textwrap
+from collections.abc import Callable, Iterator
+from uuid import uuid4
+
+import pytest
+
+from tests.conftest import make_server
+from tests.support.servers import ROOT
+
+pytestmark = [pytest.mark.process, pytest.mark.linux, pytest.mark.timeout(120)]
+
+InChild = Callable[..., str]
+
+PROGRAM = """
+import asyncio, contextlib, os, signal, sys, threading
+import coord
+from tests.support.waiting import PATIENCE, until
+
+url, server_pid, prefix, before_fork, in_child = sys.argv[1:]
+
+@contextlib.contextmanager
+def outage():
+    os.kill(int(server_pid), signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(int(server_pid), signal.SIGCONT)
+
+def threads(word):
+    return [thread for thread in threading.enumerate() if word in thread.name]
+
+levels = []
+client = coord.connect(url, timeout=PATIENCE)
+config = client.config(prefix, on_change=lambda change: levels.append(change.new["level"])).open()
+config.after_fork()
+until(lambda: config.status().processes, "the parent has reported")
+exec(before_fork)
+
+if os.fork() == 0:
+    writer = coord.connect(url, timeout=PATIENCE).config(prefix)
+    exec(in_child)
+    os._exit(0)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.fixture(scope="module")
+def in_child() -> Iterator[InChild]:
+    def run(code: str, before_fork: str = "") -> str:
+        """Return the program's log."""
+        arguments = [server.endpoint, str(server.pid), f"/{uuid4()}/", before_fork, textwrap.dedent(code)]
+        command = [sys.executable, "-c", PROGRAM, *arguments]
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90, check=False)
+        assert result.returncode == 0, result.stderr
+        return result.stderr
+
+    with make_server("bundled") as server:
+        server.start()
+        yield run
+
+
+def test_a_child_that_starts_during_an_outage_gets_changes_and_reports_them(in_child: InChild) -> None:
+    in_child("""
+        config._timeout = 0.2
+        with outage():
+            config.after_fork()
+            until(lambda: not threads("reopen"), "the first read has timed out")
+
+        writer.update({"level": "debug"})
+        until(lambda: levels == ["debug"], "the callback has run")
+        until(lambda: len(writer.status().processes) == 2, "both processes have reported")
+    """)
+
+
+def test_closing_during_the_first_read_does_not_wait_and_leaves_nothing(in_child: InChild) -> None:
+    log = in_child("""
+        writer.update({"level": "missed"})
+        with outage():
+            config.after_fork()
+            until(lambda: config._reopen_locks, "the thread has begun")
+            config.close()
+            assert threads("reopen")
+
+        until(lambda: not threads(prefix), "all threads of the configuration have ended")
+        assert config.closed
+        assert not levels
+        assert len(writer.status().processes) == 1
+    """)
+    assert "Traceback" not in log
+
+
+def test_closing_just_after_the_first_read_stops_the_tasks_that_follow_it(in_child: InChild) -> None:
+    """Another thread closes the configuration just before its last task is started."""
+    in_child("""
+        closer = threading.Thread(target=config.close)
+        start = client._background
+
+        def close_and_start(function, *, name):
+            if name.startswith("report"):
+                closer.start()
+                closer.join(0.3)
+            return start(function, name=name)
+
+        client._background = close_and_start
+        config.after_fork()
+        until(lambda: config.closed and not threads(prefix), "all threads of the configuration have ended")
+    """)
+
+
+def test_a_failure_is_logged_and_a_second_call_has_no_effect(in_child: InChild) -> None:
+    """An in-memory server stays in the parent, so its configuration cannot be reopened."""
+    code = """
+        for _ in range(2):
+            local.after_fork()
+            until(lambda: not threads("reopen"), "it has failed")
+    """
+    log = in_child(code, before_fork="local = coord.connect('memory://', timeout=PATIENCE).config('/app/').open()")
+    assert log.count("could not be reopened after the fork") == 1
+
+
+def test_an_inherited_asyncio_configuration_raises(in_child: InChild) -> None:
+    before_fork = textwrap.dedent("""
+        loop = asyncio.new_event_loop()
+        inherited = loop.run_until_complete(coord.aio.connect(url, timeout=PATIENCE).config(prefix).open())
+        inherited.after_fork()
+    """)
+    code = """
+        with contextlib.suppress(coord.errors.ForkedError):
+            inherited.after_fork()
+            sys.exit("it did not raise")
+    """
+    in_child(code, before_fork)
