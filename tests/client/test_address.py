@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import traceback
+
 import pytest
 
 from coord._client.address import Endpoint, Target, parse
@@ -93,8 +95,12 @@ def test_invalid_urls(url: str) -> None:
         parse(url)
 
 
-def test_no_password_in_messages_and_reprs() -> None:
+def test_no_password_in_reprs() -> None:
     assert "secret" not in repr(parse("http://me:secret@a"))
+
+
+@pytest.mark.parametrize("rest", ["hunter2@a,,", "hunter2", "hunter2,x@a", "hunter2/,x@a", "1,[hunter2,x@a"])
+def test_no_password_in_tracebacks(rest: str) -> None:
     with pytest.raises(UsageError) as caught:
-        parse("http://me:secret@a,,")
-    assert "secret" not in str(caught.value)
+        parse(f"http://me:{rest}")
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))

@@ -6,6 +6,7 @@ these items. `drain` takes and acknowledges all ready jobs, and returns their it
 
 from __future__ import annotations
 
+import traceback
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -48,8 +49,9 @@ def test_a_model_restores_the_types(sandbox: Sandbox, item: Any) -> None:
 
 
 def test_put_refuses_what_would_not_arrive_unchanged(sandbox: Sandbox) -> None:
-    with pytest.raises(UsageError, match="not a valid Mail: to: Input should be a valid string"):
+    with pytest.raises(UsageError, match="not a valid Mail: to: Input should be a valid string") as caught:
         mail_queue(sandbox, {"to": 7}, model=Mail)
+    assert "input_value" not in "".join(traceback.format_exception(caught.value))
 
     # pydantic serializes a secret as asterisks, so the consumer would not get the password.
     with pytest.raises(UsageError, match="would arrive changed"):
