@@ -53,17 +53,17 @@ class Blocks(dict[T, tuple[int | None, object]]):
         # A ``with`` statement ends in the generator in which it began, or outside of one in the same thread or task.
         for guard, (entered_in, entered_by) in reversed(entries):
             is_same_block = entered_in == generator and (generator is not None or entered_by == caller)
-            if is_same_block and self.pop(guard, None):
+            if is_same_block and self.pop(guard, None) is not None:
                 return guard
 
         # With an `ExitStack` or explicit calls, only one end of the block may be in a generator.
         for guard, (_, entered_by) in reversed(entries):
-            if entered_by == caller and self.pop(guard, None):
+            if entered_by == caller and self.pop(guard, None) is not None:
                 return guard
 
         # It may also have begun in another thread. Take the oldest then, because the newest may belong to a successor.
         for guard, _ in entries:
-            if self.pop(guard, None):
+            if self.pop(guard, None) is not None:
                 return guard
         return None
 
