@@ -70,6 +70,7 @@ class GrpcServer:
         http: Handler | None = None,
         callers: str = "client",
         verify_addresses: bool = False,
+        reserved_files: int = 0,
     ) -> None:
         """Create the server.
 
@@ -81,12 +82,14 @@ class GrpcServer:
             http: Handles HTTP/1.1 requests on the gRPC addresses. Without it, such connections are closed.
             callers: The type of caller, for log messages: "client" or "peer".
             verify_addresses: Reject callers whose certificate is not valid for their address.
+            reserved_files: How many of the process's descriptors its connections must leave free.
         """
         self.keepalive = keepalive
         self._http = http
         self.holding = False
         self._table = table
         self._verify_addresses = verify_addresses
+        self._reserved_files = reserved_files
         self._rejection = f"rejected connection on {callers} endpoint"  # matches etcd's message
 
         self._handlers: set[asyncio.Task[None]] = set()
@@ -185,7 +188,7 @@ class GrpcServer:
                 await asyncio.wait(self._accepting, return_when=asyncio.FIRST_COMPLETED)
 
             try:
-                client = await listeners.accept(listening)
+                client = await listeners.accept(listening, self._reserved_files)
             except OSError as error:
                 _log.warning("cannot accept a connection", address=str(listener.url), error=str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)

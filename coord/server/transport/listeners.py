@@ -10,6 +10,7 @@ import socket
 from typing import Any
 
 from coord._system import local_sockets
+from coord._system.processes import file_limit
 from coord._system.sockets import prepare_to_listen
 from coord.server.config.urls import Url
 
@@ -79,16 +80,34 @@ async def readable(sock: socket.socket) -> None:
         loop.remove_reader(sock)
 
 
-async def accept(listening: socket.socket) -> socket.socket:
-    """Return the next connection. `loop.sock_accept` would leak one that arrives just before it is cancelled."""
+async def accept(listening: socket.socket, reserved_files: int) -> socket.socket:
+    """Return the next connection. `loop.sock_accept` would leak one that arrives just before it is cancelled.
+
+    Raises:
+        OSError: No descriptor is left, or only the last `reserved_files`.
+    """
     while True:
         try:
             client, _ = listening.accept()
         except BlockingIOError:
             await readable(listening)
-        else:
-            client.setblocking(False)  # noqa: FBT003
-            return client
+            continue
+
+        if _is_reserved(client.fileno(), reserved_files):
+            client.close()
+            raise OSError(errno.EMFILE, "Too many open files: the remaining ones are reserved")
+
+        client.setblocking(False)  # noqa: FBT003
+        return client
+
+
+def _is_reserved(descriptor: int, reserved_files: int) -> bool:
+    """Return whether a new descriptor is one of the last `reserved_files`. At most half of all are reserved.
+
+    The system assigns the lowest free number, so all lower ones are in use.
+    """
+    limit = file_limit()
+    return descriptor >= limit - min(reserved_files, limit // 2)
 
 
 def _bind_port(host: str, port: int) -> list[socket.socket]:
