@@ -47,7 +47,7 @@ spec:
     - ports: [{port: client}]
       from:
         - podSelector: {}
-    - ports: [{port: metrics}]
+    - ports: [{port: metrics}] # open to every source: add a `from` for your Prometheus
 ---
 apiVersion: apps/v1
 kind: StatefulSet
