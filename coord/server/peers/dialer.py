@@ -45,12 +45,12 @@ class Dialer:
     """
 
     def __init__(self, certificates: Certificates, options: tuple[tuple[str, Any], ...] = _OPTIONS) -> None:
-        """Load the certificates once, to report unusable files early.
+        """Load the certificate files once, to report unusable ones early.
 
         Raises:
             CertificateFileError: A file cannot be used.
         """
-        certificates.client_context()
+        certificates.check_client_files()
         self.certificates = certificates
         self._options = options
         self._problems: dict[str, str] = {}  # the most recent one per URL

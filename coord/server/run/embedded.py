@@ -110,7 +110,9 @@ class EmbeddedServer:
         """Start the server's thread, with a socket in a new directory, and wait until it is ready."""
         home = local_sockets.temporary_directory("coord-")
         config = self._config(f"unix://{home}/s")
-        make_server = partial(Server, config, memory=self._path is None, customize_table=self._customize_table)
+        make_server = partial(
+            Server, config, memory=self._path is None, embedded=True, customize_table=self._customize_table
+        )
         run = _Run(make_server, config.listen_client_urls[0], home)
 
         # The finalizer stops the server when this object is collected. At exit it would run too early, before clients

@@ -300,6 +300,7 @@ def test_several_addresses_are_served(tmp_path: Path) -> None:
         server.start(flags=[f"--listen-client-urls={both}"])
         for target in (server.target, f"unix:{tmp_path}/s"):
             assert call(target, methods.STATUS, rpc_pb2.StatusRequest()).leader
+        until(lambda: server.log().count("serving client traffic insecurely") == 2, "both addresses are logged")
 
 
 def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
