@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from coord._system import commands, local_sockets
-from coord._system.processes import KILL, resume
+from coord._system.processes import KILL, resume, standard_library_path
 from coord.errors import Unavailable, UsageError
 
 STOP_SECONDS: Final = 15.0
@@ -139,6 +139,7 @@ class LocalCluster:
         cluster = ",".join(f"{founder.name}={founder.peer_url}" for founder in self.members)
         command = [
             sys.executable,
+            "-P",  # import nothing from the current directory
             "-m",
             "coord.server",
             f"--name={member.name}",
@@ -153,6 +154,7 @@ class LocalCluster:
         ]
         # If this process is a systemd service, a member's notifications would change the state of the service.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        environment["PYTHONPATH"] = _python_path(os.environ.get("PYTHONPATH", ""))
 
         try:
             with open(member.log, "ab") as log:
@@ -204,6 +206,15 @@ class LocalCluster:
 def _free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return int(probe.getsockname()[1])
+
+
+def _python_path(inherited: str) -> str:
+    """Extend a PYTHONPATH so that a member finds this coord, even if it is not installed."""
+    coord_parent = Path(__file__).parents[3]
+
+    # The modules next to coord must not hide the standard library. An empty entry would mean the current directory.
+    directories = [*inherited.split(os.pathsep), *standard_library_path(), str(coord_parent)]
+    return os.pathsep.join(directory for directory in directories if directory)
 
 
 def _read_message(pipe: int, message: Future[bytes]) -> None:

@@ -309,6 +309,14 @@ def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
     assert server.log().count("serving client traffic insecurely") == 1
 
 
+def test_a_local_cluster_ignores_the_current_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "coord.py").write_text("raise SystemExit('the wrong coord')")
+    monkeypatch.chdir(tmp_path)
+
+    with LocalCluster(tmp_path / "cluster", size=1) as cluster:
+        assert cluster.members[0].running
+
+
 # --- stopping when idle
 
 
