@@ -89,6 +89,7 @@ class Settings:
         tls: Certificates for https endpoints. None uses the system trust store.
         user: User name; None for no authentication.
         password: The user's password, or a source that is read before each login.
+        is_trusted: For the local server, returns whether its socket can only be this user's.
         contexts: Creates the SSL context from `tls`, for all connections of the client.
     """
 
@@ -96,6 +97,7 @@ class Settings:
     tls: Tls | None = None
     user: str | None = None
     password: Password | None = field(default=None, repr=False)
+    is_trusted: Callable[[], bool] | None = field(default=None, repr=False, compare=False)
     contexts: ContextCache = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

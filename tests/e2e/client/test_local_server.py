@@ -31,6 +31,7 @@ import coord.aio
 from coord._client.local_server import LocalServer, default_directory
 from coord.errors import CallTimeout, LocalServerError, NotConfigured, OutcomeUnknown, Unavailable
 from tests.e2e.support.subprocesses import Subprocess, alive, python
+from tests.support.both_apis import Api
 from tests.support.waiting import PATIENCE, in_thread, until
 
 pytestmark = pytest.mark.process
@@ -290,6 +291,22 @@ def test_a_socket_that_another_user_may_have_created_is_refused(local: LocalServ
         impostor.listen()
         with pytest.raises(LocalServerError, match="chmod 700"):
             coord.connect()
+
+
+def test_a_directory_that_appears_after_the_client_is_checked_too(local: LocalServer, api: Api) -> None:
+    """A working server listens in a directory that anyone may change. Neither calls nor leases may use it."""
+    with api.connect(None, timeout=PATIENCE) as client:
+        assert not local.directory.exists()
+        local.ensure()
+        local.directory.chmod(0o777)
+
+        with pytest.raises(LocalServerError, match="chmod 700"):
+            api.run(client.put("password", "secret"))
+        with pytest.raises(LocalServerError, match="chmod 700"):
+            api.run(client.lock("stock").acquire(timeout=PATIENCE))
+
+        local.directory.chmod(0o700)
+        assert api.run(client.get("password")) is None
 
 
 BLOCKING: dict[str, Callable[[coord.Client], object]] = {
