@@ -10,9 +10,8 @@ import itertools
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import closing
-from importlib.machinery import ModuleSpec, PathFinder
 
 import pytest
 from hypothesis import settings
@@ -31,20 +30,6 @@ _prefixes = itertools.count()
 
 settings.register_profile("unhurried", deadline=None)  # a busy machine is slow but still correct
 settings.load_profile("unhurried")
-
-
-class WithoutAssertionRewriting:
-    """Imports coord's modules as usual. pytest would rewrite them, because coord has a pytest plugin.
-
-    Rewriting calls `ast.parse`, which can raise SystemError on Python 3.11 if another thread formats a traceback
-    (CPython issue 106905). That failed a test that imported a module on first use while a worker logged its errors.
-    """
-
-    def find_spec(self, name: str, path: Sequence[str] | None, _target: object = None, /) -> ModuleSpec | None:
-        return PathFinder.find_spec(name, path) if name.startswith("coord.") else None
-
-
-sys.meta_path.insert(0, WithoutAssertionRewriting())
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

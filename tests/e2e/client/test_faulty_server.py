@@ -209,6 +209,24 @@ def test_the_default_clients_use_the_server_fixture(pytester: pytest.Pytester, m
     pytester.runpytest_subprocess("-p", "coord.testing.plugin").assert_outcomes(passed=7)
 
 
+def test_pytest_does_not_rewrite_coord(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    """pytest marks all packages of a wheel with a plugin for rewriting. In a clone, the inner test has to do that."""
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makepyfile(
+        """
+        import pytest
+
+        def test_only_the_test_is_rewritten():
+            pytest.register_assert_rewrite("coord.server")
+            import coord.server.version
+
+            assert "@pytest_ar" in globals()
+            assert "@pytest_ar" not in vars(coord.server.version)
+        """
+    )
+    pytester.runpytest_subprocess("-p", "coord.testing.plugin").assert_outcomes(passed=1)
+
+
 def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
     """In an inner pytest run with `coord_client`, each test gets an empty server, and leaks no client."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # a checkout that is not installed has no entry point
