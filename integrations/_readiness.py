@@ -73,7 +73,7 @@ class Readiness:
             except Exception as error:  # noqa: BLE001 - giving up would leave the worker unready until it restarts
                 if type(error) is not logged:  # a series of equal errors is logged once
                     logged = type(error)
-                    logger.warning("the application is not ready: %s", error)
+                    logger.warning("the application is not ready: %s", error, extra={"coord_event": "not_ready"})
 
                 # After a refusal, other errors count too: logins time out on a server that they have overloaded.
                 if failed_logins or isinstance(error, AuthenticationFailed):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coord._core.log_queue import log_queue
-from coord._core.logs import SafeLogger
+from coord._core.logs import SafeLogger, log_fields
 from coord._system.files import secret_file
 from coord.errors import UsageError
 
@@ -84,7 +84,8 @@ class ContextCache:
             if stamps != self._logged_stamps:
                 self._logged_stamps = stamps
                 text = "the changed certificate files cannot be loaded, so the previous ones stay in use: %s"
-                log_queue.add(logger, logging.WARNING, text, str(error))
+                extra = log_fields(event="certificate_unusable")
+                log_queue.add(logger, logging.WARNING, text, str(error), extra=extra)
             return context
 
         self._loaded = (stamps, context)

@@ -16,6 +16,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from coord._core import fork
+from coord._core.logs import log_fields
 from coord._system import listening
 from coord.errors import UsageError
 from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
@@ -77,7 +78,7 @@ def async_served_address(given: str | None = None) -> str | None:
     return served_address(given, event_loop=True)
 
 
-def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) -> str:
+def reachable_address(service: str, served: str, given: str | None, endpoints: Sequence[str]) -> str:
     """Replace a wildcard in the result of `served_address`, and warn if other hosts cannot reach the result.
 
     `given` is the argument that `served_address` had. This may resolve the names in `endpoints`, which are the
@@ -103,6 +104,7 @@ def reachable_address(served: str, given: str | None, endpoints: Sequence[str]) 
             " another address, or set COORD_ADVERTISE to the address that clients should use",
             remote[0],
             address,
+            extra=log_fields(event="local_address", name=service),
         )
     return address
 
@@ -126,6 +128,7 @@ def warn_not_listening(service: str, given: str | None) -> None:
         service,
         _advertised(given) or "a port",
         ", ".join(map(str, ports)) or "none",
+        extra=log_fields(event="not_listening", name=service),
     )
 
 

@@ -110,6 +110,7 @@ class Deployment:
         """Check that the worker is not ready, before and after it has logged the refusal."""
         assert worker.status() == 503
         until(lambda: "is not ready" in self.caplog.text, "the refusal is logged")
+        assert "not_ready" in [vars(record).get("coord_event") for record in self.caplog.records]
         assert worker.status() == 503
 
     def allow(self, prefix: str, *, access: Access = Access.READWRITE) -> None:

@@ -12,6 +12,7 @@ from coord._backend.backend import Backend, Declared
 from coord._core.backoff import exponential_delay, jittered
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
+from coord._core.logs import log_fields
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.servings import open_servings
@@ -215,7 +216,7 @@ class Serving(Checked):
         """Keep the server registered until the task is stopped. Then let a delayed SIGTERM proceed."""
         try:
             served = self._wait_until_listening(backend)
-            address = in_thread(reachable_address, served, self._address, backend.endpoints)
+            address = in_thread(reachable_address, self._service, served, self._address, backend.endpoints)
             try:
                 self._keep_registered(backend, address)
             finally:
@@ -246,7 +247,9 @@ class Serving(Checked):
                 run_blocking(retry_forever(backend, f"serving {self._service!r}", register))
             except (AuthenticationFailed, PermissionDenied) as error:
                 if type(error) is not type(self._refusal):  # a series of equal errors is logged once
-                    logger.error("the registration of %r was refused, and will be retried: %s", self._service, error)
+                    extra = log_fields(event="registration_refused", name=self._service)
+                    text = "the registration of %r was refused, and will be retried: %s"
+                    logger.error(text, self._service, error, extra=extra)
                 self._refusal = error
                 self._was_refused = True
 

@@ -14,6 +14,7 @@ from coord._backend.backend import Backend
 from coord._core.callables import call, check_arguments, check_function, parameters
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.logs import log_fields
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.ownership_log import log_election
@@ -201,7 +202,8 @@ class Every(Named):
             if error is None:
                 return run._done(time.time(), result=None)
 
-            logger.error("a run of %r failed", self.name, exc_info=error)
+            extra = log_fields(event="run_failed", name=self.name)
+            logger.error("a run of %r failed", self.name, exc_info=error, extra=extra)
             return run._failed(time.time(), error)
 
         @as_coroutine

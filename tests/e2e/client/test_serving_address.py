@@ -18,7 +18,8 @@ def ip(*commands):
         subprocess.run(["ip", *command.split()], check=True)
 
 def addresses():
-    return [reachable_address(each, ":80", ["[fd00::1]:2379", "198.18.0.1:2379"]) for each in ("0.0.0.0:80", "[::]:80")]
+    endpoints = ["[fd00::1]:2379", "198.18.0.1:2379"]
+    return [reachable_address("orders", served, ":80", endpoints) for served in ("0.0.0.0:80", "[::]:80")]
 
 ip("link set lo up", "link add name eth0 up type bridge")
 assert addresses() == ["127.0.0.1:80", "127.0.0.1:80"], addresses()

@@ -68,7 +68,7 @@ def test_the_address(port, monkeypatch, given, environment, address):
 
     served = listening.served_address(given)
     assert served is not None
-    assert listening.reachable_address(served, given, ()) == address
+    assert listening.reachable_address("orders", served, given, ()) == address
 
 
 def test_a_named_port_is_awaited_and_gives_the_host(monkeypatch):
@@ -95,7 +95,7 @@ def test_a_detected_loopback_address_is_reported_if_the_registry_is_remote(caplo
     """The server listens only on loopback, so clients on other hosts cannot reach it. There is no warning if the caller
     has chosen that host, or if coord's server (`endpoint`) is on this host too.
     """
-    assert listening.reachable_address("127.0.0.1:80", given, [endpoint]) == "127.0.0.1:80"
+    assert listening.reachable_address("orders", "127.0.0.1:80", given, [endpoint]) == "127.0.0.1:80"
     assert ("COORD_ADVERTISE" in caplog.text) is warns
 
 
