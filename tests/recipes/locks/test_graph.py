@@ -13,6 +13,7 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
@@ -27,6 +28,7 @@ from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_co
 from coord.recipes.locks.graph import LockGraph, LockState, read_graph, who
 from coord.recipes.locks.permits import Demand
 from tests.support.direct_backend import Sandbox
+from tests.support.servers import ROOT
 
 
 def queue_entries(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValue]:
@@ -92,6 +94,26 @@ def test_keys_that_only_resemble_contenders(key: bytes, lease: int) -> None:
     These have no lease or another one, lack the name, have a malformed ending, or belong to a latch.
     """
     assert wait_queue_of(KeyValue(key, lease=lease)) is None
+
+
+def test_only_exclusive_keys_are_locks_from_outside_their_namespace() -> None:
+    """Covers every documented key that is named after its lease, so that a new recipe cannot be forgotten."""
+    page = (ROOT / "docs/reference/stored-keys.md").read_text("utf-8")
+    layouts = re.findall(r"^\| ([^|]+) \| `(coord/[^`]+)/<lease>-<n>`", page, re.M)
+
+    locks = {recipe for recipe, head in layouts if wait_queue_of(KeyValue(f"shop/{head}/1f-3".encode(), lease=0x1F))}
+    assert locks == {
+        "rwlock, writer",
+        "once, runner and waiters",
+        "unique, runner and waiters",
+        "every, leader and waiters",
+        "partitioner, owner",
+    }
+
+
+@pytest.mark.parametrize("name", [b"/coord/migrations/main", b"team/coord/queues/mail", b"a/coord/rwlocks/b/reports"])
+def test_the_name_of_a_lock_may_resemble_the_key_of_a_recipe(name: bytes) -> None:
+    assert wait_queue_of(KeyValue(name + b"/1f-3", lease=0x1F)) == (name, b"")
 
 
 def test_who_waits_for_whom() -> None:
