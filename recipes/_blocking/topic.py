@@ -118,6 +118,7 @@ class Topic(Publisher):
         Raises:
             CallTimeout: If the server is unreachable. The message was not published.
             OutcomeUnknown: If the response was lost. The message may have been published.
+            CoordError: If the topic's keys were copied from a cluster with higher revisions.
         """
         try:
             return run_blocking(self._publish(to_bytes(value), self._retrier(timeout)))

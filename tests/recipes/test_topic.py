@@ -68,6 +68,17 @@ def test_an_invalid_trimmed_revision_is_an_error() -> None:
         KEYS.parse_trimmed(KeyValue(KEYS.trimmed, b"?"))
 
 
+def test_a_trimmed_revision_of_another_cluster_is_an_error() -> None:
+    """Copied keys get new revisions, so the one in this value may lie in the future."""
+    with coord.connect("memory://") as copy:
+        copy.put(KEYS.trimmed, b"%016x" % 1_000_000)
+        with pytest.raises(CoordError, match="copied from another cluster"):
+            copy.topic("t").publish("lost")
+
+        copy.delete(KEYS.trimmed)
+        assert copy.topic("t").publish("published") > 0
+
+
 # --- publishing
 
 
