@@ -16,7 +16,7 @@ from coord.cli import output
 from coord.cli.members import NO_LEADER
 from coord.cli.options import Options
 from coord.cli.parsing import Command
-from coord.errors import ClusterReset, CoordError
+from coord.errors import CoordError
 
 if TYPE_CHECKING:
     from coord import Client
@@ -56,7 +56,7 @@ def _check(responses: Sequence[ServerStatus | CoordError]) -> bool:
         output.problem(NO_LEADER)
 
     cluster_ids = {status.header.cluster_id for status in statuses}
-    if len(cluster_ids) > 1 or any(isinstance(response, ClusterReset) for response in responses):
+    if len(cluster_ids) > 1:
         output.problem("The endpoints belong to different clusters, so a lock can have several holders.")
         return False
 
@@ -73,20 +73,21 @@ def _ask(client: Client, endpoint: str) -> ServerStatus | CoordError:
 def _ask_members(client: Client) -> list[tuple[str, ServerStatus | CoordError]]:
     """Return the status or the error for each client URL of the members.
 
-    Also include the first other configured endpoint that belongs to another cluster, or that serves only root because
+    Also include each other configured endpoint that belongs to another cluster, or that serves only root because
     its cluster has not enabled authentication yet.
     """
     urls = [url for member in client.members(serializable=True) for url in member.client_urls]
     responses = [(url, _ask(client, url)) for url in urls]
+    cluster_ids = {response.header.cluster_id for _, response in responses if isinstance(response, ServerStatus)}
 
     asked = {url.partition("://")[2] for url in urls}  # the client's endpoints have no scheme
     for endpoint in client.endpoints:
         if endpoint in asked:
             continue
         response = _ask(client, endpoint)
-        if isinstance(response, ClusterReset) or ROOT_ONLY.text in str(response):
-            # Stop here: after a reset, the client would compare further endpoints with the other cluster.
-            return [*responses, (endpoint, response)]
+        is_foreign = isinstance(response, ServerStatus) and response.header.cluster_id not in cluster_ids
+        if is_foreign or ROOT_ONLY.text in str(response):
+            responses.append((endpoint, response))
 
     return responses
 
