@@ -26,6 +26,7 @@ import coord
 from coord.cli import certificates, cluster_admin, cluster_folder
 from coord.errors import UsageError
 from coord.server.config import flags
+from coord.server.config.errors import ConfigError
 from coord.server.config.file import from_file
 from tests.support.cli import run_cli
 
@@ -478,3 +479,83 @@ def test_add_user_does_not_count_a_learner_as_a_voter():
     members = [SimpleNamespace(name=name, learner=name == "c") for name in "abc"]
     with pytest.raises(UsageError, match=r"not voters: c\."):
         cluster_admin.check_voters(Mock(members=lambda: members), ["a", "b", "c"])
+
+
+# --- members that run etcd
+
+
+@pytest.fixture
+def snapshot() -> Path:
+    """The file backup.db, with one key."""
+    with coord.connect("memory://") as client:
+        client.put("key", "value")
+        client.maintenance.snapshot("backup.db")
+    return Path("backup.db")
+
+
+def states(names: str) -> list[str | None]:
+    return [settings(name).get("initial-cluster-state") for name in names]
+
+
+def test_files_for_etcd_enable_compaction_and_are_refused_by_the_bundled_server(capsys):
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
+    bundled = settings("a")
+    shutil.rmtree("prod")
+
+    out = run_cli(capsys, "cluster", "init", "prod", "--etcd", *MEMBERS).out
+    assert out.count("  etcd --config-file /etc/coord/server.yaml") == 3
+    assert {key: value for key, value in settings("a").items() if bundled.get(key) != value} == {
+        "server": "etcd",
+        "metrics": "extensive",
+        "auto-compaction-mode": "periodic",
+        "auto-compaction-retention": "5m",
+    }
+
+    with pytest.raises(ConfigError, match="is for etcd"):
+        from_file("prod/a/server.yaml")
+
+
+def test_only_added_and_restored_members_of_etcd_join_an_existing_cluster(capsys, snapshot):
+    run_cli(capsys, "cluster", "init", "prod", "--etcd", *UNREACHABLE)
+    run_cli(capsys, "cluster", "add-member", "prod", "d=127.0.0.1:31")
+    assert run_cli(capsys, "cluster", *REMOVE.split(), "--yes").code == 0
+    assert states("abd") == [None, None, "existing"]
+
+    run_cli(capsys, "cluster", "prepare-restore", "prod", "backup.db")
+    run_cli(capsys, "cluster", "add-member", "prod", "e=127.0.0.1:41")
+    assert states("abde") == ["existing"] * 4
+
+
+def test_a_converted_folder_keeps_its_keys_and_settings(capsys, snapshot):
+    run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
+    edit("abc", {"auto-compaction-retention": "24h", "wal-dir": "/wal"})
+    keys = files("*.key")
+
+    out = run_cli(capsys, "cluster", "prepare-restore", "prod", "backup.db", "--etcd").out
+    assert out.count("--wal-dir=/wal") == 3
+    assert settings("a")["server"] == "etcd"
+    assert settings("a")["auto-compaction-retention"] == "24h"
+    assert files("*.key") == keys
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("prepare-restore prod backup.db", "is for the bundled server"),
+        ("prepare-restore prod missing.db --etcd", "cannot read the snapshot missing.db"),
+        ("prepare-restore prod truncated.db --etcd", "truncated.db is damaged"),
+        ("prepare-restore prod empty.db --etcd", "empty.db is damaged"),
+        ("add-user prod shop --all-keys --prefix shop/", "cannot be used together"),
+        ("add-user prod shop", "pass --prefix, or --all-keys"),
+    ],
+)
+def test_a_refused_step_of_a_move_changes_no_file(capsys, snapshot, command, error):
+    run_cli(capsys, "cluster", "init", "prod", *UNREACHABLE)
+    Path("truncated.db").write_bytes(snapshot.read_bytes()[:-100])
+    Path("empty.db").touch()
+    before = files("*")
+
+    code, _, err = run_cli(capsys, "cluster", *command.split())
+    assert code == 2
+    assert error in err
+    assert files("*") == before

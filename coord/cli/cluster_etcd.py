@@ -1,0 +1,69 @@
+"""What differs if the members of a cluster's folder run etcd: their settings, and how they restore a snapshot."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from coord.cli.certificates import write_private
+from coord.errors import UsageError
+
+STATE: Final = "initial-cluster-state"
+"""The setting that tells a member without data whether to found a cluster, or to join an ``existing`` one."""
+
+_REVISION_FILE: Final = "restored-revision"
+_RESTORE_OPTIONS: Final = ("name", "data-dir", "wal-dir", "initial-advertise-peer-urls", "initial-cluster")
+
+
+def is_for_etcd(settings: Mapping[str, Any]) -> bool:
+    """Return whether a member's settings are marked for etcd."""
+    return settings.get("server") == "etcd"
+
+
+def for_etcd(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a member's settings with those that etcd needs. The operator's own values are kept."""
+    converted = {**settings, "server": "etcd"}  # etcd ignores this mark, and the bundled server refuses it
+    converted.setdefault("metrics", "extensive")  # adds the latency of requests, for the alert rules
+
+    if "auto-compaction-retention" not in converted:
+        converted["auto-compaction-mode"] = "periodic"
+        converted["auto-compaction-retention"] = "5m"
+    return converted
+
+
+def reserve_revision(folder: Path, snapshot_revision: int) -> int:
+    """Return the revision at which a restored cluster starts, which is above every fencing token so far.
+
+    The clock advances faster than a cluster's revision. But restores in quick succession get ahead of it, and it may be
+    wrong, so the folder also records the latest result.
+    """
+    from coord.server.snapshot.restore import REVISION_BUMP
+
+    file = folder / _REVISION_FILE
+    try:
+        previous = int(file.read_text())
+    except FileNotFoundError:
+        previous = 0
+    except ValueError as error:
+        raise UsageError(f"{file} must contain a number; delete it to rely on this machine's clock") from error
+
+    microseconds = time.time_ns() // 1000
+    revision = max(microseconds, snapshot_revision + REVISION_BUMP, previous + REVISION_BUMP)
+    write_private(file, f"{revision}\n".encode())
+    return revision
+
+
+def restore_commands(servers: Mapping[str, Mapping[str, Any]], snapshot: str, bump: int) -> dict[str, str]:
+    """Return the etcdutl command of each member. `servers` has the members' settings, by name."""
+    # A new token gives the cluster a new ID. Clients then notice the restore, and members with old data cannot join.
+    shared = [f"--initial-cluster-token={secrets.token_hex(8)}", f"--bump-revision={bump}", "--mark-compacted"]
+
+    commands = {}
+    for name, settings in servers.items():
+        identity = [f"--{key}={settings[key]}" for key in _RESTORE_OPTIONS if settings.get(key)]
+        commands[name] = shlex.join(["etcdutl", "snapshot", "restore", snapshot, *identity, *shared])
+    return commands
