@@ -423,12 +423,14 @@ def test_a_unit_notifies_systemd_that_it_is_ready(host: Host, unit: str, instanc
         assert systemd.recv(100) == b"STOPPING=1"
 
 
-UNITS = "systemd/coord.service systemd/coord-proxy@.service systemd/coord-console.service"
+UNITS = "systemd/coord.service systemd/coord-proxy@.service systemd/coord-console.service etcd/coord-backup.service"
+ETCD_UNITS = "etcd/coord.service etcd/coord-backup.timer"
 LINTERS = {
     "dockerfile": "hadolint Dockerfile",
-    "compose": "check-jsonschema --builtin-schema vendor.compose-spec compose.yaml",
+    "compose": "check-jsonschema --builtin-schema vendor.compose-spec compose.yaml etcd/compose.yaml",
     "kubernetes": "kubernetes-validate --strict kubernetes.yaml kubernetes-console.yaml kubernetes-app.yaml",
     "units": f"systemd-analyze verify --recursive-errors=no {UNITS}",
+    "etcd-units": f"systemd-analyze verify --recursive-errors=no {ETCD_UNITS}",
     "hardening": f"systemd-analyze security --offline=yes --threshold=14 {UNITS}",
 }
 
@@ -441,7 +443,12 @@ def test_a_linter_accepts_the_files(subject: str, tmp_path: Path) -> None:
     if program is None:
         pytest.skip(f"{name} is not installed")
     shutil.copytree(DEPLOY, tmp_path, dirs_exist_ok=True)
-    for unit in tmp_path.glob("systemd/*.service"):  # systemd checks that the program exists
+
+    # A drop-in has the same effect as lines at the end of its unit. etcd itself need not be installed.
+    drop_in = (DEPLOY / "etcd/etcd.conf").read_text().replace("ExecStart=etcd ", "ExecStart=true ")
+    (tmp_path / "etcd/coord.service").write_text((DEPLOY / "systemd/coord.service").read_text() + drop_in)
+
+    for unit in tmp_path.glob("*/*.service"):  # systemd checks that the program exists
         unit.write_text(unit.read_text().replace("/usr/local/coord/bin", str(Path(sys.executable).parent)))
     subprocess.run([program, *arguments], cwd=tmp_path, check=True)
 

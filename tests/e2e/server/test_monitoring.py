@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,10 +22,12 @@ import yaml
 
 import coord
 from coord._wire.frames import PREFACE, SETTINGS
+from coord.errors import SpaceExceeded
+from tests.conftest import make_server
 from tests.support.authority import Authority
 from tests.support.plain_http import fetch
 from tests.support.servers import ROOT, Port, ServerProcess, running_cluster
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
 
@@ -92,19 +95,69 @@ def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
             assert labels_used_by(rule) - {"job", "instance"} <= labels, metric
 
 
-def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess]) -> None:
-    """Prometheus's own checker reads the alert rules and a member's /metrics page."""
+def require_promtool() -> None:
     if shutil.which("promtool") is None:
         missing = "no promtool: apt-get install prometheus"
         if os.environ.get("CI") == "true":
             pytest.fail(missing)
         pytest.skip(missing)
 
+
+def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess]) -> None:
+    """Prometheus's own checker reads the alert rules and a member's /metrics page."""
+    require_promtool()
     subprocess.run(["promtool", "check", "rules", ALERTS], check=True, timeout=60)
 
     page = metrics_page(members[0])
     done = subprocess.run(["promtool", "check", "metrics"], input=page, text=True, timeout=60, check=False)
     assert done.returncode in (0, 3)  # 3 means style warnings, which etcd's metric names cause
+
+
+def scraped_for_ten_minutes(page: str) -> list[dict[str, str]]:
+    """Return a server's own metrics as constant series, in the format of promtool's tests."""
+    samples = re.findall(r"^((?:etcd|coord)_\w+)(?:\{(.*)\})? (\S+)$", page, re.M)
+    return [
+        {"series": f'{name}{{job="coord",instance="a",{labels}}}', "values": f"{float(value):f}x10"}
+        for name, labels, value in samples
+    ]
+
+
+def firing_test(page: str, alerts: list[str]) -> dict[str, Any]:
+    """Return a test for promtool: with these metrics, exactly these of the alerts for etcd fire."""
+    query = {
+        "expr": 'count by (alertname) (ALERTS{alertname=~"CoordEtcd.*", alertstate="firing"})',
+        "eval_time": "10m",
+        "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts],
+    }
+    return {"interval": "1m", "input_series": scraped_for_ten_minutes(page), "promql_expr_test": [query]}
+
+
+def fill(client: coord.Client) -> None:
+    for number in range(1000):
+        client.put(f"filler/{number}", bytes(50_000))
+
+
+@pytest.mark.parametrize(
+    ("kind", "alerts"),
+    [
+        pytest.param("etcd37", ["CoordEtcdAlarm", "CoordEtcdFileNearlyFull"], marks=pytest.mark.real_etcd),
+        ("bundled", []),
+    ],
+)
+def test_the_alerts_for_etcd_fire_only_for_a_full_etcd(kind: str, alerts: list[str], tmp_path: Path) -> None:
+    """The rules are evaluated on a real server's metrics, from before and after it has reached its quota."""
+    require_promtool()
+    with make_server(kind, flags=["--quota-backend-bytes=2000000"]) as server:
+        healthy = metrics_page(server.start())
+        with coord.connect(server.endpoint, timeout=PATIENCE) as client, pytest.raises(SpaceExceeded):
+            fill(client)
+        until(lambda: re.search(r'"NOSPACE".* 1$', metrics_page(server), re.M), "the alarm is raised")
+        full = metrics_page(server)
+
+    tests = [firing_test(healthy, []), firing_test(full, alerts)]
+    file = tmp_path / "tests.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", file], check=True, timeout=60)
 
 
 def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: list[ServerProcess]) -> None:
