@@ -65,7 +65,7 @@ tls = coord.Tls(*(f"{folder}/{file}" for file in ("ca.crt", "tls.crt", "tls.key"
 with contextlib.ExitStack() as stack:
     guards = []
     for url in (f"file://{folder}", *(f"https://{name}.example.com:2379" for name in names)):
-        client = stack.enter_context(coord.connect(url, tls=tls, namespace="shop/", timeout=60))
+        client = stack.enter_context(coord.connect(url, tls=tls, timeout=60))
         client.get("connected")
         guards.append(client.lock("till", ttl=60).acquire(timeout=0 if guards else 60))
     visits = client.counter("visits").add(1)
@@ -296,7 +296,7 @@ def renamed(command: str, old: str, new: str) -> str:
 
 
 def migrate_from_a_single_server(site: Site) -> None:
-    save, copy_keys, *_ = code_blocks("secure-cluster.md", "Bring existing data")
+    save, add_user, *_ = code_blocks("secure-cluster.md", "Bring existing data")
 
     variables = {"ETCD_DATA_DIR": "/var/lib/coord/data", "COORD_ENDPOINTS": "http://127.0.0.1:2379"}
     mounts = {"/var/lib/coord": site.host.volume("disk-a")}
@@ -314,8 +314,7 @@ def migrate_from_a_single_server(site: Site) -> None:
     site.start("abc")
     site.wait_until_ready("abc")
 
-    site.run(guide_command("cluster add-user"))
-    site.run('COORD_ENDPOINTS=file://$PWD/prod/root python -c "$1"', copy_keys.replace("()", "(timeout=60)"))
+    site.run(add_user)
     site.copy("shop")
 
 
@@ -377,7 +376,7 @@ def replace_all_keys(site: Site) -> None:
     site.wait_until_ready("fgh")
     assert site.run(show_id) == before
 
-    site.run(review + add_user)
+    site.run(review + add_user.replace("--prefix shop/", "--all-keys"))
     site.copy("shop")
 
     assert site.python(HANDSHAKE, "f.example.com", "2379", "../prod.old/root") == "rejected"

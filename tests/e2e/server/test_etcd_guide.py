@@ -1,0 +1,263 @@
+"""The guide "Start on etcd, or move to it", as written, and the wrong turns that it warns of.
+
+`guide(heading)` returns commands from the page, and `site.run` runs them; `etcd_site` says what it substitutes.
+`old` is a client of the local server, without a namespace.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import coord
+from coord.errors import RequestRefused
+from tests.e2e.server.etcd_site import ADDRESSES, PATIENCE, Site, guide
+from tests.e2e.support.endpoints import using_the_first_endpoint
+from tests.support.waiting import retry_until_response, until
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
+
+INIT = guide("1. Create the keys and the configuration")
+ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    # Not `tmp_path`, which can be too long for the path of a socket.
+    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+        yield Site(Path(home), stack)
+
+
+@pytest.fixture
+def old(site: Site, monkeypatch: pytest.MonkeyPatch) -> Iterator[coord.Client]:
+    monkeypatch.setenv("COORD_LOCAL", "1")
+    monkeypatch.setenv("COORD_LOCAL_DIR", site.environment["COORD_LOCAL_DIR"])
+    with coord.connect(timeout=PATIENCE) as client:
+        yield client
+    if (site.home / "local").is_dir():
+        site.run("coord local stop")
+
+
+def use_recipes(client: coord.Client) -> None:
+    for level in ("info", "debug"):
+        client.config("app/").update_stored({"level": level})
+
+    mail = client.queue("mail")
+    mail.put("dead")
+    with mail.take() as job:
+        job.nack(reason="invalid address", retry=False)
+    mail.put("waiting")
+    mail.put("delayed", delay="5h")
+
+    client.counter("orders").add(100)
+    client.once("backfill")(lambda: "first")()
+    client.topic("news").publish("hello")
+
+    cleanup = client.every("1s", name="cleanup")(lambda: None).start()
+    until(lambda: client.periodic_job("cleanup").status().runs, "the job has run", PATIENCE)
+    cleanup.stop()
+
+
+def state(client: coord.Client) -> dict[str, object]:
+    """Return what `use_recipes` has stored, as an application sees it."""
+    with client.config("app/") as config, client.topic("news").subscribe(from_revision=0) as news:
+        return {
+            "level": config.current["level"],
+            "changes": config.history(),
+            "jobs": client.queue("mail").depth(),
+            "dead jobs": client.queue("mail").dead(),
+            "orders": client.counter("orders").get(),
+            "backfill": client.once("backfill")(lambda: "again")(),
+            "runs": client.periodic_job("cleanup").status().runs,
+            "news": news.receive(timeout=PATIENCE),
+        }
+
+
+def take_turns(site: Site, names: str) -> list[int]:
+    """Acquire a lock through each member, check that it excludes the others' clients, and return the tokens."""
+    tokens = []
+    with ExitStack() as stack:
+        clients = [stack.enter_context(site.connect("shop", name)) for name in names]
+        for client in clients:
+            with client.lock("stock", ttl=60) as held:
+                tokens.append(held.fence)
+                assert not any(can_lock(other) for other in clients if other is not client)
+    return tokens
+
+
+def can_lock(client: coord.Client) -> bool:
+    return bool(retry_until_response(lambda: client.lock("stock", ttl=60).acquire(timeout=0)))
+
+
+def errors(client: coord.Client) -> list[str]:
+    return [finding.message for finding in client.doctor(timeout=PATIENCE) if finding.severity == "error"]
+
+
+def restore(site: Site, names: str, *, compose: bool = False) -> None:
+    """Follow steps 3 to 6."""
+    commands = site.prepare_restore()
+    site.install(names)
+    for name in names:
+        site.run(commands[name])
+    site.start(names, compose=compose)
+
+
+def connect_the_application(site: Site) -> None:
+    """Follow step 7. `doctor` finds the dead job, and nothing wrong with the cluster."""
+    site.run(ADD_USER)
+    report = site.attempt(DOCTOR).stdout
+    assert "dead job" in report
+    assert "error:" not in report
+
+
+def leader_name(client: coord.Client) -> str:
+    address = retry_until_response(client.leader)
+    return next(name for name in ADDRESSES if ADDRESSES[name] == address)
+
+
+def replace_the_leader(site: Site) -> str:
+    """Kill the leader, and put the member d in its place. Return the names of the members."""
+    with site.connect("root") as root:
+        leader = leader_name(root)
+    site.kill(leader)
+
+    survivors = "abc".replace(leader, "")
+    with site.connect("root", survivors) as root:
+        until(lambda: leader_name(root) != leader, "another member leads", PATIENCE)
+
+    remove, add = guide("Replace a member").replace("prod c", f"prod {leader}").splitlines()
+    # This waits for the dead member until its timeout. etcd adds no member in its first five seconds anyway.
+    until(lambda: site.attempt(f"{remove} --command-timeout=5").returncode == 0, "it is removed", PATIENCE)
+    [member_add] = re.findall(r"coord .* member add .*", site.run(add))
+
+    adding = site.spawn(member_add)
+    adding.wait_for("waiting until it has caught up", PATIENCE)
+    check_promotion_through_a_follower(site, survivors)
+
+    site.install("d")
+    site.start("d")
+    assert adding.wait_for_exit(PATIENCE) == 0, adding.text
+    return survivors + "d"
+
+
+def check_promotion_through_a_follower(site: Site, voters: str) -> None:
+    """Only the leader can tell that the learner has not caught up. Through a follower, the request would time out."""
+    with site.connect("root", voters) as root:
+        leader = leader_name(root)
+
+    follower = voters.replace(leader, "")
+    with using_the_first_endpoint(), site.connect("root", follower + leader) as root:
+        [learner] = [member for member in root.members() if member.learner]
+        with pytest.raises(RequestRefused, match="in sync"):
+            root.maintenance.promote_member(learner.id)
+
+
+def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old: coord.Client) -> None:
+    use_recipes(old)
+    before = state(old)
+    with old.lock("stock") as held:
+        tokens = [held.fence]
+    old.close()
+
+    site.run(INIT)
+    site.run(guide("2. Retire the old server, and save its data"))
+    forgotten = site.attempt("coord lock stock -- true")
+    assert forgotten.returncode != 0
+    assert "the local server is disabled" in forgotten.stderr
+    assert "set COORD_ENDPOINTS" in forgotten.stderr
+
+    restore(site, "abc")
+    hidden = site.attempt(ADD_USER.replace("--all-keys", "--prefix shop/"))
+    assert hidden.returncode == 2
+    assert "use --all-keys" in hidden.stderr
+
+    connect_the_application(site)
+    with site.connect("shop") as shop:
+        assert state(shop) == before
+    tokens += take_turns(site, "abc")
+
+    names = replace_the_leader(site)
+    assert "/etc/coord-backup" in site.run("coord cluster renew prod")
+    site.run(guide("8. Schedule backups"))
+    _daily, hourly = site.back_up()
+    shutil.copy(hourly, site.home / "backup.db")
+    tokens += take_turns(site, names)
+
+    # The same backup is restored twice.
+    for compose in (False, True):
+        site.kill(names)
+        for name in names:
+            site.run(guide("Restore a backup"), name)
+        restore(site, names, compose=compose)
+        tokens += take_turns(site, names)
+
+    assert tokens == sorted(set(tokens))
+
+    connect_the_application(site)
+    with site.connect("shop") as shop:
+        assert state(shop) == before
+        with shop.queue("mail").take(timeout=PATIENCE) as job:
+            assert job.text == "waiting"
+
+
+def test_the_rehearsal_runs_on_a_copy(site: Site, old: coord.Client) -> None:
+    old.put("apples", "12")
+    rehearse = re.sub(r"(\w)=127.0.0.1:\d+", r"\1=\1.example.com", guide("Rehearse on one machine"))
+    read = "COORD_ENDPOINTS=file://$PWD/prod/shop coord get apples"
+
+    printed = site.run("\n".join(["trap 'kill -9 $(cat *.pid); wait' EXIT", rehearse, ADD_USER, read]))
+    assert printed.split()[-1] == "12"
+
+
+def prepare_wrongly(site: Site) -> dict[str, str]:
+    """Install the members before the restore is prepared, so that they can start without data. Return its commands."""
+    with coord.connect("memory://") as client:
+        client.put("apples", "12")
+        client.maintenance.snapshot(site.home / "backup.db")
+
+    site.run(INIT)
+    site.install("abc")
+    return site.prepare_restore()
+
+
+def test_members_that_are_clusters_of_their_own_are_reported(site: Site) -> None:
+    for command in prepare_wrongly(site).values():
+        site.run(re.sub(r"--(name|initial-)\S+", "", command))
+    site.start("abc")
+
+    with site.connect("root") as root:
+        [error] = errors(root)
+    assert "the same member ID" in error
+
+    assert "a cluster of its own" in site.attempt(ADD_USER).stderr
+    assert not (site.home / "prod/shop").exists()
+
+
+def test_a_member_that_was_not_restored_is_reported_without_harm(site: Site) -> None:
+    """Without a new token, the empty member c takes the others for its own cluster."""
+    commands = prepare_wrongly(site)
+    for name in "ab":
+        site.run(re.sub(r"--initial-cluster-token\S+", "", commands[name]))
+    site.start("abc")
+
+    with using_the_first_endpoint(), site.connect("root") as root, root.lock("stock", ttl=60) as held:
+        [error] = errors(root)
+        held.put("apples", "11")
+    assert f"different data: {ADDRESSES['c']} " in error
+
+
+def test_a_new_cluster_says_that_it_is_empty(site: Site) -> None:
+    """Nothing else would tell an operator who has skipped the restore."""
+    site.run(INIT)
+    site.install("abc")
+    site.start("abc")
+
+    added = site.attempt(ADD_USER)
+    assert added.returncode == 0
+    assert "the cluster is empty" in added.stderr
