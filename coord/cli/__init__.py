@@ -21,6 +21,7 @@ Coordination::
     drain            coord drain
     env              coord env
     render           coord render
+    render_instances the instances that its templates see
     services         coord register and coord services
     health_checks    the HTTP, TCP and shell checks of coord register
     config           coord config

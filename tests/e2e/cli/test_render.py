@@ -102,6 +102,48 @@ def test_a_service_without_instances_keeps_the_last_ones(
         file.wait_for("c:1 ")
 
 
+def test_only_addresses_that_could_add_a_directive_are_skipped(client: coord.Client, tmp_path: Path) -> None:
+    safe = ["127.0.0.1:80", "[::1]:80", "::1", "my_host:80", "unix:/run/a.sock", "https://app@host:1/api?a=1&b=%20"]
+    unsafe = [f"127.0.0.1:80{character}" for character in " \t\n\r\0\x85\u2028;{}#$'\"\\`<|"]
+    for number, address in enumerate(safe + unsafe):
+        client.register("orders", address, id=f"{number:02}").open()
+
+    assert Rendered(client, tmp_path, INSTANCES).update() == " ".join(safe) + " "
+
+
+def test_a_service_with_only_unsafe_addresses_leaves_the_file_unchanged(client: coord.Client, tmp_path: Path) -> None:
+    file = Rendered(client, tmp_path, INSTANCES)
+    file.path.write_text("working")
+
+    with client.register("orders", "a:1 backup"), pytest.raises(RuntimeError, match="every address of 'orders' has"):
+        file.update()
+    assert file.path.read_text() == "working"
+
+
+@pytest.mark.parametrize(("ip_only", "skipped"), [(False, "secret backup"), (True, "secret:None")])
+def test_a_skipped_instance_does_not_displace_the_last_known_ones(
+    client: coord.Client, tmp_path: Path, capsys: pytest.CaptureFixture[str], ip_only: bool, skipped: str
+) -> None:
+    """The template also counts the services, so that registering another one shows when a change has arrived."""
+    template = INSTANCES.replace("'orders'", f"'orders', ip_only={ip_only}") + "{{ services() | length }}"
+    file = Rendered(client, tmp_path, template)
+    client.register("orders", skipped, id="mistaken").open()
+    with client.register("orders", "127.0.0.1:80"):
+        file.wait_for("127.0.0.1:80 1")
+
+    client.register("mail", "b:1").open()
+    file.wait_for("127.0.0.1:80 2")
+
+    printed = capsys.readouterr().err
+    assert printed.count("skipping instance mistaken of 'orders'") == 1
+    assert printed.count("keeping the last known ones") == 1
+    assert "secret" not in printed
+
+    client.drains("orders").add("127.0.0.1:80", reason="maintenance")
+    client.register("orders", "127.0.0.1:80").open()
+    file.wait_for("2")
+
+
 def test_a_file_that_fails_its_check_is_not_replaced(client: coord.Client, tmp_path: Path) -> None:
     """The check rejects any file that contains "bad".
 

@@ -17,7 +17,7 @@ def test_a_drained_service_is_removed_everywhere() -> None:
 
     def rendered() -> int:
         store.refresh()
-        return len(store.instances("orders"))
+        return len(store.registry.instances("orders"))
 
     with (
         coord.connect("memory://") as client,

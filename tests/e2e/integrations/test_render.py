@@ -11,6 +11,7 @@ that were checked or reloaded. A `Visitor` keeps sending requests to a proxy, an
 from __future__ import annotations
 
 import http.client
+import json
 import os
 import re
 import shlex
@@ -248,6 +249,9 @@ def stop(instance: Instance, visitors: list[Visitor]) -> None:
 
 def test_works(endpoint: str, tmp_path: Path) -> None:
     """No request fails while instances start and stop, and only validated configurations are loaded."""
+    with coord.connect(endpoint, timeout=20) as client:
+        client.put("coord/services/orders/mistaken", json.dumps({"address": "127.0.0.1:None"}))
+
     with ExitStack() as servers, ExitStack() as stack:  # the visitors are stopped first
         instances = [servers.enter_context(Instance(endpoint)) for _ in range(2)]
         ports = {instance.port for instance in instances}
@@ -269,6 +273,32 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
         reloaded = proxy.hashes("reloaded")
         assert len(reloaded) >= 2
         assert set(reloaded) <= set(proxy.hashes("checked"))
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_no_record_adds_a_directive_or_fails_the_check(endpoint: str, tmp_path: Path, name: str) -> None:
+    """The records are written directly, as any etcd client can. `Proxy` fails if the proxy rejects its file."""
+    skipped = [
+        "127.0.0.1:9\nbackend injected\n    server x 127.0.0.1:9",
+        "127.0.0.1:9; } upstream injected { server 127.0.0.1:9",
+        *("http://127.0.0.1:9", "127.0.0.1", "127.0.0.1:None", "127.0.0.1:0", "127.0.0.1:65536"),
+        *("localhost:9", "127.0.0.999:9", "[127.0.0.1]:9", "[::1%lo]:9", "::1:9"),
+        *("[1:2:3:4:5:6:7::]:9", "[::ffff:255.255.255.255]:9"),
+    ]
+    records: dict[str, object] = {str(number): {"address": address} for number, address in enumerate(skipped)}
+    records["x\nbackend injected"] = {"address": "127.0.0.1:9"}
+    records["text"] = {"address": "127.0.0.1:9", "weight": "1\nbackend injected"}
+    records["a~b"] = {"address": "127.0.0.1:1"}
+    records["heavy"] = {"address": "127.0.0.1:2", "weight": 10**30}
+
+    with coord.connect(endpoint, timeout=20) as client:
+        for instance_id, record in records.items():
+            client.put(f"coord/services/orders/{instance_id}", json.dumps(record))
+
+    with Proxy(name, endpoint, tmp_path) as proxy:
+        text = proxy.file.read_text(encoding="utf-8")
+    assert "injected" not in text
+    assert re.findall(r"(\S+) weight", text) == ["127.0.0.1:1", "127.0.0.1:2"]
 
 
 def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
