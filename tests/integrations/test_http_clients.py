@@ -13,8 +13,8 @@ import pickle
 import socket
 import ssl
 import threading
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -55,6 +55,7 @@ class Instance(ThreadingHTTPServer):
     """Responds to requests, or reads them and closes the connection."""
 
     host = "127.0.0.1"
+    registration: coord.Registration  # set by the fixture `start`
 
     def __init__(self, *, answers: bool = True, tls: ssl.SSLContext | None = None) -> None:
         super().__init__((self.host, 0), _Handler)
@@ -62,11 +63,15 @@ class Instance(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.answers = answers
         self.received: list[str] = []
+        self.peers: set[object] = set()  # one for each connection
         threading.Thread(target=self.serve_forever, args=(0.01,)).start()
 
     @property
     def address(self) -> str:
         return f"127.0.0.1:{self.server_port}"
+
+
+Start = Callable[[], Instance]
 
 
 class Ipv6Instance(Instance):
@@ -84,6 +89,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
         assert isinstance(self.server, Instance)
         self.server.received.append(f"{self.command} {self.path} {self.headers['Host']} {body}".strip())
+        self.server.peers.add(self.client_address)
         if self.server.answers:
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         self.close_connection = not self.server.answers
@@ -320,7 +326,118 @@ def test_an_instance_has_the_certificate_of_its_service(
         instance.shutdown()
 
 
-def test_an_instance_with_a_url_is_named_in_the_error(coord_client: coord.Client, send: Send) -> None:
+def test_without_a_usable_address(coord_client: coord.Client, send: Send) -> None:
     """The instance was registered with a URL as its address. The error says which form is needed."""
     with coord_client.register("orders", f"http://{NOT_LISTENING}"), pytest.raises(coord.UsageError, match="HOST:PORT"):
         send("GET")
+
+
+def test_unusable_addresses_are_skipped(
+    coord_client: coord.Client, send: Send, good: Instance, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Each would raise an error or change the path. They outweigh `good`, so that picking again does not find it."""
+    hosts = ["", "127.0.0.999", "127.1", "a..b", "xn--", "\N{SNOWMAN}", "a" * 64, "a b", "[::1", "[1]", "::1"]
+    unusable = [
+        *(f"{host}:80" for host in hosts),
+        *(f"app:secret@127.0.0.1:{port}" for port in ("None", "0", "65536")),
+        *(good.address + suffix for suffix in ("/admin", "/admin#", "?", "#", "\\admin", "\n")),
+        f"http://app@{good.address}",
+    ]
+    for address in unusable:
+        coord_client.register("orders", address, weight=1000).open()
+    coord_client.register("orders", good.address).open()
+
+    assert [send("POST") for _ in range(5)] == ["ok"] * 5
+    assert set(good.received) == {"POST /7?all=yes orders.coord.internal apples"}
+
+    warnings = [message for message in caplog.messages if message.startswith("skipping instance")]
+    assert len(warnings) == len(set(warnings)) == len(unusable)
+    assert "secret" not in "".join(warnings)
+
+
+def test_credentials_and_a_trailing_slash_are_ignored(coord_client: coord.Client, send: Send, good: Instance) -> None:
+    coord_client.register("orders", f"app:secret@localhost:{good.server_port}/").open()
+    assert send("PUT") == "ok"
+    assert good.received == ["PUT /7?all=yes orders.coord.internal apples"]
+
+
+def test_an_unusable_address_does_not_bring_back_an_ejected_instance(
+    coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only one of three instances can be ejected, and that place must go to the one that has failed."""
+    monkeypatch.setattr("coord.recipes.registry.balance.exponential_delay", lambda *_: 3600)
+    for address in ("a:1", "b:1", "c:None"):
+        coord_client.register("orders", address).open()
+
+    with closing(Services()) as services:
+        first = services.attempts("orders")
+        first.failed()
+        assert first.address not in {services.attempts("orders").address for _ in range(100)}
+
+
+@pytest.fixture
+def start(coord_client: coord.Client) -> Iterator[Start]:
+    """Starts and registers another instance."""
+
+    def start() -> Instance:
+        instance = stack.enter_context(Instance())
+        stack.callback(instance.shutdown)
+        instance.registration = coord_client.register("orders", instance.address, ttl=120).open()
+        return instance
+
+    with ExitStack() as stack:
+        yield start
+
+
+def send_until_received(send: Callable[[], object], instances: list[Instance]) -> None:
+    """Send rounds of requests until each instance has received another one."""
+
+    def send_round() -> bool:
+        for _ in instances:
+            send()
+        return all(instance.received for instance in instances)
+
+    for instance in instances:
+        instance.received.clear()
+    until(send_round, "every instance has had a request")
+
+
+def test_no_request_fails_in_a_rolling_restart(coord_client: coord.Client, start: Start, send: Send) -> None:
+    """Four instances are replaced beside a mistaken one."""
+    coord_client.register("orders", "127.0.0.1:None").open()
+    running = [start() for _ in range(4)]
+
+    for _ in range(4):
+        old = running.pop(0)
+        old.registration.close()
+        running.append(start())
+
+        # Changes arrive in order, so a caller that knows the new instance has dropped the old one.
+        send_until_received(partial(send, "POST"), running)
+        old.answers = False
+
+
+def test_requests_keeps_its_connections_while_a_service_grows(start: Start) -> None:
+    """This also fails if urllib3 changes the private attribute with which the adapter resizes its pools."""
+    instances: list[Instance] = []
+    with requests.Session() as original:
+        original.mount("http://", Adapter())
+
+        with copy.deepcopy(original) as session:
+            for added in (5, 20, 1):
+                instances += [start() for _ in range(added)]
+                send_until_received(partial(session.get, URL), instances)
+
+    assert [len(instance.peers) for instance in instances] == [1] * 26
+
+
+@pytest.mark.parametrize("adapter", [partial(Adapter, 10), partial(Adapter, pool_connections=10)])
+def test_requests_respects_an_explicit_number_of_pools(start: Start, adapter: Callable[[], Adapter]) -> None:
+    """Ten is also the default of requests."""
+    instances = [start() for _ in range(12)]
+    limited = adapter()
+
+    with requests.Session() as session:
+        session.mount("http://", limited)
+        send_until_received(partial(session.get, URL), instances)
+        assert len(limited.poolmanager.pools) == 10
