@@ -16,8 +16,10 @@ Calling a service by its name::
     requests           an adapter
     aiohttp            a middleware
     _retry             how these three pick an instance, and when they try another
+    _addresses         which addresses they accept
     grpc               channels, health checks, and fencing tokens in metadata
     _grpc_channel      the channel that follows the instances of a service
+    _grpc_groups       how it divides a large service, so that a change replaces few connections
 
 Work that one process does for all::
 

@@ -1,30 +1,34 @@
 """gRPC channels that follow a service.
 
-A gRPC channel in Python has a fixed list of addresses, so it is replaced when the instances change. Calls in progress
-keep the old channel, which closes when the last of them completes. For the same reason, a call with ``wait_for_ready``
-waits in this module: inside gRPC it would wait for instances that no longer exist.
+A gRPC channel in Python has a fixed list of addresses, so it is replaced when they change. A large service has one for
+each group of addresses; see `_grpc_groups`. Calls in progress keep the old channel, which closes when the last of them
+completes. A call with ``wait_for_ready`` waits in this module: inside gRPC it would wait for instances that are gone.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import logging
 import math
+import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, partial, partialmethod
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 import grpc
 import grpc.aio
 from grpc import ChannelConnectivity
 
+from coord import Instance
 from coord._core.callables import check_inline, notify
 from coord.errors import ClosedError, NoInstances
+from coord.integrations._grpc_groups import Group, divide
 from coord.integrations._retry import DOMAIN
 
 logger = logging.getLogger("coord.grpc")
@@ -53,19 +57,41 @@ OUTLIER_DETECTION: Final = {
 """Ejects an instance if all its calls failed during a second in which another one also had calls (gRFC A50)."""
 
 _STATES: Final = {state.value[0]: state for state in ChannelConnectivity}
+_BEST_FIRST: Final = (
+    ChannelConnectivity.READY,
+    ChannelConnectivity.CONNECTING,
+    ChannelConnectivity.IDLE,
+    ChannelConnectivity.TRANSIENT_FAILURE,
+    ChannelConnectivity.SHUTDOWN,
+)
 
 Options = Sequence[tuple[str, Any]]
 
 
-class _Connection(NamedTuple):
-    """A gRPC channel and the addresses that it was opened for. One object, so that threads replace both together."""
+class _Channels:
+    """The gRPC channels of all groups. Immutable, so that threads can use it while it is being replaced."""
 
-    target: str = ""
-    channel: Any = None
+    def __init__(self, by_group: Mapping[Group, Any]) -> None:
+        self.by_group = by_group
+        self._rotation = [channel for group, channel in by_group.items() for _ in group]  # one turn for each address
+
+    def choose(self, turn: int) -> Any:
+        """Return the channel whose turn it is or, if that is not connected, one that is in the best state."""
+        due = self._rotation[turn % len(self._rotation)]
+        if len(self.by_group) == 1 or _state(due, try_to_connect=True) is ChannelConnectivity.READY:
+            return due
+
+        states = self.states(try_to_connect=True)
+        best = _best(states.values())
+        return random.choice([channel for channel, state in states.items() if state is best])
+
+    def states(self, *, try_to_connect: bool) -> dict[Any, Any]:
+        """Return the `grpc.ChannelConnectivity` of each channel."""
+        return {channel: _state(channel, try_to_connect=try_to_connect) for channel in self.by_group.values()}
 
 
 class _ServiceChannel:
-    """The methods that stubs use. Each call goes through the channel to the current instances."""
+    """The methods that stubs use. Each call goes through a channel to the current instances."""
 
     _grpc: Any
 
@@ -73,30 +99,51 @@ class _ServiceChannel:
         self._view = view
         self._credentials = credentials
         self._options = list((_default_options(view.service, idempotent) | dict(options)).items())
-        self._resolved: object = None  # the instances and DNS period that `_current` was built for
-        self._current = _Connection()
+        self._turns = itertools.count()
 
-    def _newest(self) -> Any:
-        """Return the gRPC channel, after replacing it if the addresses of the available instances have changed.
+        self._lock = threading.RLock()  # otherwise each thread would connect to groups of its own after a change
+        self._resolved: object = None  # the instances and DNS period that `_current` was built for
+        self._current: _Channels | None = None
+        self._skipped: set[str] = set()
+
+    def _newest(self) -> _Channels | None:
+        """Return the gRPC channels, after replacing those whose addresses have changed.
 
         Return None if no instance has been available yet, or if none is available and some are drained.
         """
-        instances = self._view.instances
-        period = time.monotonic() // DNS_SECONDS  # when it changes, host names are resolved again
-        if (instances, period) == self._resolved:
-            return self._current.channel
+        with self._lock:
+            instances = self._view.instances
+            period = time.monotonic() // DNS_SECONDS  # when it changes, host names are resolved again
+            if (instances, period) == self._resolved:
+                return self._current
 
-        available = (instance for instance in instances if instance.available)
-        target = _target(address for instance in available for address in _resolve(instance.address, period))
+            # Without addresses the old channels stay, because their instances may still respond. A drain ends them.
+            addresses = self._addresses(instances, period)
+            if addresses:
+                self._regroup(addresses)
+            elif any(instance.drained for instance in instances):
+                self._disconnect()
 
-        # Without a target the old channel stays, because its instances may still respond. Only a drain ends it.
-        if target and target != self._current.target:
-            self._current = _Connection(target, self._connect(target))
-        elif not target and any(instance.drained for instance in instances):
-            self._disconnect()
+            self._resolved = (instances, period)
+            return self._current
 
-        self._resolved = (instances, period)
-        return self._current.channel
+    def _addresses(self, instances: Iterable[Instance], period: float) -> set[tuple[str, int]]:
+        """Return the IP addresses and ports of the available instances, and warn once about each that has none."""
+        resolved = {instance.id: _resolve(instance.address, period) for instance in instances if instance.available}
+
+        # The address is not logged, because it may contain a password.
+        skipped = {instance_id for instance_id, addresses in resolved.items() if not addresses}
+        for instance_id in skipped - self._skipped:
+            logger.warning("skipping instance %s of %r: its address does not resolve", instance_id, self._view.service)
+        self._skipped = skipped
+
+        return {address for addresses in resolved.values() for address in addresses}
+
+    def _regroup(self, addresses: set[tuple[str, int]]) -> None:
+        """Open a channel for each new or changed group, and keep those of the others."""
+        previous = {} if self._current is None else self._current.by_group
+        groups = divide(addresses, previous)
+        self._current = _Channels({group: previous.get(group) or self._connect(_target(group)) for group in groups})
 
     def _connect(self, target: str) -> Any:
         if self._credentials is None:
@@ -104,18 +151,13 @@ class _ServiceChannel:
         return self._grpc.secure_channel(target, self._credentials, self._options)
 
     def _disconnect(self) -> None:
-        self._current = _Connection()
+        self._current = None
 
     def get_state(self, try_to_connect: bool = False) -> Any:
         """The `grpc.ChannelConnectivity`: READY if at least one instance is connected."""
-        if (channel := self._newest()) is None:
+        if (channels := self._newest()) is None:
             return ChannelConnectivity.TRANSIENT_FAILURE
-
-        # A blocking channel has no public getter, and its `subscribe` starts a thread that keeps it open.
-        # Tracing libraries, such as OpenTelemetry and Sentry, wrap the channel in further ones.
-        while not hasattr(channel, "check_connectivity_state"):
-            channel = channel._channel
-        return _STATES[channel.check_connectivity_state(try_to_connect)]
+        return _best(channels.states(try_to_connect=try_to_connect).values())
 
     def _ready(self) -> bool:
         return self.get_state(try_to_connect=True) is ChannelConnectivity.READY
@@ -137,8 +179,10 @@ class _ServiceChannel:
         return self._call_now(method, style, arguments, options)
 
     def _call_now(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
-        if (channel := self._newest()) is None:
+        if (channels := self._newest()) is None:
             raise NoInstances(f"no instance of {self._view.service!r} is available", service=self._view.service)
+
+        channel = channels.choose(next(self._turns))
         return getattr(method.bind(channel), style)(*arguments, **options)
 
     def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
@@ -244,6 +288,20 @@ class _Method:
         return self._call("__call__", *arguments, **options)
 
 
+def _state(channel: Any, *, try_to_connect: bool) -> Any:
+    """Return the `grpc.ChannelConnectivity` of a gRPC channel."""
+    # A blocking channel has no public getter, and its `subscribe` starts a thread that keeps it open.
+    # Tracing libraries, such as OpenTelemetry and Sentry, wrap the channel in further ones.
+    while not hasattr(channel, "check_connectivity_state"):
+        channel = channel._channel
+    return _STATES[channel.check_connectivity_state(try_to_connect)]
+
+
+def _best(states: Iterable[Any]) -> Any:
+    """Return the state in which a call is most likely to succeed."""
+    return min(states, key=_BEST_FIRST.index)
+
+
 def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
     """Return the channel arguments that balance calls, eject failing instances and retry the idempotent methods."""
     # "shop.Orders/Find" names one method. "shop.Orders" has no "method" entry, and so names all methods of the service.
@@ -292,24 +350,24 @@ def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
     """
     try:
         parts = urlsplit(f"//{address}")
+        if not parts.port:  # for a URL, the lookup of the host "http" would only delay the calls
+            return []
+
         results = socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
         return [socket_address[:2] for *_, socket_address in results]  # an IPv6 address has two more fields
-    except (OSError, ValueError) as error:
-        logger.warning("skipping the instance at %r: %s", address, error)
+    except (OSError, ValueError):
         return []
 
 
-def _target(addresses: Iterable[tuple[str, int]]) -> str:
-    """Return a gRPC target, or "" if there are no addresses.
+def _target(group: Group) -> str:
+    """Return the gRPC target for a group.
 
     A target can list only one address family, so in a mixed list IPv4 addresses are mapped to IPv6.
     """
-    unique = sorted(set(addresses))
-    if not unique:
-        return ""
-    if not any(":" in host for host, _ in unique):
-        return "ipv4:" + ",".join(f"{host}:{port}" for host, port in unique)
-    return "ipv6:" + ",".join(f"[{_as_ipv6(host)}]:{port}" for host, port in unique)
+    addresses = sorted(group)
+    if not any(":" in host for host, _ in addresses):
+        return "ipv4:" + ",".join(f"{host}:{port}" for host, port in addresses)
+    return "ipv6:" + ",".join(f"[{_as_ipv6(host)}]:{port}" for host, port in addresses)
 
 
 def _as_ipv6(host: str) -> str:
