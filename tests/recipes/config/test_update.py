@@ -12,6 +12,7 @@ each transaction. Most of them run `new_update(client).apply(count_up)`, an upda
 
 from __future__ import annotations
 
+import cProfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -56,6 +57,19 @@ def client(server: Server) -> Client:
 
 
 # --- changing
+
+
+def test_writing_many_fields_takes_linear_work() -> None:
+    """Work is measured in function calls. If each field visited all others, it would grow more than sevenfold."""
+
+    def work(fields: int) -> int:
+        untyped = Client(Server(), number=1).config("/app/")
+        with cProfile.Profile() as profile:
+            untyped.update({f"s{number}": 1 for number in range(fields)})
+        return sum(entry.callcount for entry in profile.getstats())
+
+    work(1)  # imports and fills caches
+    assert work(1000) < 5 * work(250)
 
 
 def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
