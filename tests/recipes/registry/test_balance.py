@@ -83,6 +83,19 @@ def test_round_robin_starts_at_a_random_instance() -> None:
     assert len(firsts) == 10
 
 
+def test_round_robin_has_a_different_order_in_each_view() -> None:
+    """Otherwise the callers that have waited for one slow instance would all move on to the same next one."""
+    instances = make_instances(*[1] * 10)
+
+    successors = set()
+    for seed in range(200):
+        policy = balance("round_robin", seed=seed)
+        order = [policy.choose(instances, key=None, load={}).id for _ in range(11)]
+        successors.add(order[order.index("i0000") + 1])
+
+    assert len(successors) == 9
+
+
 @pytest.mark.parametrize("name", ["weighted", "sticky", "zone_first"])
 @pytest.mark.parametrize("weights", [(1, 1, 1, 1), (1, 2, 5), (10, 1), (1,)])
 def test_calls_are_shared_by_weight(name: str, weights: tuple[int, ...]) -> None:
@@ -118,6 +131,18 @@ def test_least_loaded_is_optimal(weights: list[int], data: Any) -> None:
     assert all(
         (load[chosen.key] + 1) / chosen.weight <= (load[instance.key] + 1) / instance.weight for instance in instances
     )
+
+
+@pytest.mark.parametrize("idle", [2, 18])
+def test_least_loaded_shares_among_the_best_instances_of_a_large_service(idle: int) -> None:
+    """Of 20 heavy instances, few or most are idle. The 20 light ones are idle too, but are a worse choice."""
+    instances = make_instances(*[3] * 20, *[1] * 20)
+    load = {instance.key: range(1) for instance in instances[idle:20]}
+    policy = balance("least_loaded")
+
+    chosen = Counter(policy.choose(instances, key=None, load=load) for _ in range(500 * idle))
+
+    assert dict(chosen) == pytest.approx(dict.fromkeys(instances[:idle], 500), rel=0.15)
 
 
 # --- sticky
