@@ -14,6 +14,7 @@ What the suites run::
     slow_disk      delays the syncs of a server, with the library in slow_disk.c
     processes      child processes that exchange messages with a suite
     rivals         the locks under comparison
+    applications   discovery, configuration and an election, with coord and with kazoo
     etcd_clients   the etcd clients under comparison
     streams        a gRPC stream that sends and receives in batches
     floor          coord's transport with no server behind it

@@ -11,6 +11,7 @@ from benchmarks.measuring import Run
 from benchmarks.suites import (
     clients,
     contention,
+    discovery,
     disks,
     failover,
     gaps,
@@ -30,6 +31,7 @@ SUITES = {
     "locks": locks,
     "contention": contention,
     "overload": overload,
+    "discovery": discovery,
     "recipes": recipes,
     "queues": queues,
     "disks": disks,

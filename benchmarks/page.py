@@ -9,6 +9,7 @@ from functools import partial
 from benchmarks import etcd_clients
 from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, Suite, advantage, medians
+from benchmarks.suites.discovery import KAZOO
 from benchmarks.suites.disks import delayed
 from tests.support.servers import ROOT
 
@@ -43,6 +44,17 @@ def versus_rows(figures: dict[str, Series], other: str = "etcd") -> list[list[st
 def server_rows(figures: dict[str, Series]) -> list[list[str]]:
     floors = ["floor's ratio", *(ratio(series, "etcd", subject=FLOOR) for series in figures.values())]
     return [[*row, floor] for row, floor in zip(versus_rows(figures), floors, strict=True)]
+
+
+def discovery_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each figure, with coord on both servers, kazoo, and a ratio for each server."""
+    ours = ["coord", "coord on etcd"]
+    rows = [["", *ours, KAZOO, "ratio", "ratio on etcd"]]
+    for label, series in figures.items():
+        values = [value(series, subject) for subject in (*ours, KAZOO)]
+        ratios = [ratio(series, KAZOO, subject=subject) for subject in ours]
+        rows.append([f"{label} ({series['unit']})", *values, *ratios])
+    return rows
 
 
 def subject_rows(figures: dict[str, Series]) -> list[list[str]]:
@@ -91,6 +103,7 @@ def disk_rows(figures: dict[str, Series]) -> list[list[str]]:
 ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "server": server_rows,
     "locks": lock_rows,
+    "discovery": discovery_rows,
     "recipes": partial(versus_rows, other="PostgreSQL"),
     "contention": subject_rows,
     "clients": client_rows,

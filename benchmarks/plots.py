@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.measuring import FLOOR, number
 from benchmarks.results import Results, Series, advantage, medians
-from benchmarks.suites import locks
+from benchmarks.suites import discovery, locks
 from tests.support.servers import ROOT
 
 ASSETS = ROOT / "docs" / "assets"
@@ -38,7 +38,7 @@ LOCK_PANELS = {
 
 def draw(results: Results) -> None:
     with matplotlib.rc_context(STYLE):
-        for name, plot in {"server": server_plot, "locks": locks_plot}.items():
+        for name, plot in {"server": server_plot, "locks": locks_plot, "discovery": discovery_plot}.items():
             if name in results:
                 metadata = dict.fromkeys(["Creator", "Date", "Format", "Type"])
                 plot(results[name]["figures"]).savefig(ASSETS / f"{name}.svg", transparent=True, metadata=metadata)
@@ -69,6 +69,28 @@ def locks_plot(figures: dict[str, Series]) -> Figure:
             annotate(axes, number(values[name]) if name in values else "n/a", values.get(name, 0), row)
         axes.margins(x=0.3)
         axes.set_title(f"{title}\n{shown.unit}, {'higher' if shown.higher_is_better else 'lower'} is better")
+    return figure
+
+
+def discovery_plot(figures: dict[str, Series]) -> Figure:
+    lines = {"coord": (BLUE, "-"), "coord on etcd": (BLUE, ":"), discovery.KAZOO: (GRAY, "-")}
+    costs = {size: medians(figures[cost.label]) for size, cost in discovery.CHANGE_COSTS.items()}
+
+    figure = Figure(figsize=(8.5, 3.4), layout="constrained")
+    axes = figure.subplots()
+    for name, (color, style) in lines.items():
+        sizes = [size for size in costs if name in costs[size]]
+        axes.plot(sizes, [costs[size][name] for size in sizes], style, color=color, marker="o", label=name)
+
+    axes.set_xscale("log")
+    axes.set_xticks(list(costs), [f"{size:,}" for size in costs], color=TEXT)
+    axes.set_xlabel("instances of the service", color=TEXT)
+    axes.set_ylim(bottom=0)
+    axes.tick_params(which="both", length=0, pad=6)
+    axes.spines[:].set_visible(False)
+    axes.grid(axis="y", color=GRAY, alpha=0.3)
+    axes.legend(frameon=False)
+    axes.set_title("CPU time of a subscriber when one instance joins or leaves (ms, lower is better)")
     return figure
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import time
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -31,6 +32,12 @@ class Child:
         if not self._pipe.poll(TIMEOUT):
             raise TimeoutError("a child process did not respond")
         return self._pipe.recv()
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of the process. psutil's figure has a resolution of only 10 ms."""
+        assert self._process.pid is not None
+        clock = (~self._process.pid << 3) | 2  # what clock_getcpuclockid(3) returns on Linux
+        return time.clock_gettime(clock)
 
     def kill(self) -> None:
         self._process.kill()
