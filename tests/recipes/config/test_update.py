@@ -63,7 +63,7 @@ def test_writing_many_fields_takes_linear_work() -> None:
     """Work is measured in function calls. If each field visited all others, it would grow more than sevenfold."""
 
     def work(fields: int) -> int:
-        untyped = Client(Server(), number=1).config("/app/")
+        untyped: Config[Any] = Config(Client(Server(), number=1), "/app/")
         with cProfile.Profile() as profile:
             untyped.update({f"s{number}": 1 for number in range(fields)})
         return sum(entry.callcount for entry in profile.getstats())
