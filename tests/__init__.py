@@ -27,7 +27,7 @@ The tests in `e2e` start child processes, may sleep, and need the packages of ``
     integrations    each integration in a running application; some need PostgreSQL, nginx or Prometheus
     installations   the built packages, the tutorial and each extra alone; needs a package index
     portable        what must also work on Windows and macOS
-    docs            the built site; needs the output of ``nox -s docs``
+    docs            the examples in the documentation, and the site, which needs the output of ``nox -s docs``
 
 `support` and `e2e/support` have the helpers that several folders share, `conftest.py` has the fixtures that start
 servers, and `etcd` has the Go modules that pin etcd's releases.

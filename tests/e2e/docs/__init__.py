@@ -1,1 +1,1 @@
-"""Tests of the built documentation site."""
+"""Tests of the documentation: its examples, and the built site."""
