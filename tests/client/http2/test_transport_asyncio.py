@@ -18,17 +18,19 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from coord._client.address import Endpoint
 from coord._client.http2 import dialing
-from coord._client.http2.exchange import TransportError
+from coord._client.http2.exchange import Exchange, TransportError
 from coord._client.http2.transport_asyncio import AsyncOpenCall, AsyncPool
 from coord._core.clock import now
 from coord._wire import error_mapping, statuses
 from coord.errors import ClosedError
 from tests.client.scripted_server import Connection, ScriptedServer
+from tests.support.waiting import until
 
 SECONDS = 20.0
 
@@ -245,15 +247,36 @@ async def test_a_timeout_before_the_whole_request_was_sent_counts_as_unsent(
     assert not caught.value.sent
 
 
+@pytest.mark.asyncio_timeout(10_000)  # the jumps count towards it
 async def test_a_slow_server_that_answers_pings_is_waited_for(
     server: ScriptedServer, pool: AsyncPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PINGs are due immediately, and the server acknowledges them. The call therefore lasts until its own deadline."""
+    """PINGs are due immediately. After each acknowledgement, the loop's clock jumps past the timeout of that PING."""
+    acknowledgement = b"\x00\x00\x08\x06\x01"  # the length, type and flags of its frame
+    timeout = 1000
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", timeout)
     server.answer = never_respond
 
-    with pytest.raises(TransportError, match="Deadline"):
-        await call(pool, seconds=0.3)
+    loop = asyncio.get_running_loop()
+    real_time = loop.time
+    jumps = 0
+    monkeypatch.setattr(loop, "time", lambda: real_time() + jumps * timeout)
+
+    with mock.patch.object(Exchange, "receive", autospec=True, side_effect=Exchange.receive) as receive:
+
+        def is_acknowledged() -> bool:
+            received = b"".join(arguments.args[1] for arguments in receive.call_args_list)
+            return received.count(acknowledgement) > jumps
+
+        waiting_call = asyncio.create_task(call(pool, seconds=None))
+        while jumps < 5:
+            await asyncio.to_thread(until, is_acknowledged, "the next PING is acknowledged")
+            jumps += 1
+
+    assert not waiting_call.done()
+    waiting_call.cancel()
+    await asyncio.wait([waiting_call])
 
 
 async def test_a_server_that_ignores_pings_is_unavailable(

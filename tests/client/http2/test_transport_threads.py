@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -39,7 +40,7 @@ from coord._wire import statuses
 from coord.errors import ClosedError
 from tests.client.interrupts import everywhere
 from tests.client.scripted_server import Connection, ScriptedServer
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 PATH = "/service/Method"
 
@@ -319,13 +320,19 @@ def test_endless_pings_do_not_postpone_the_timeout(server: ScriptedServer, pool:
 def test_a_slow_server_that_answers_pings_is_waited_for(
     server: ScriptedServer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PINGs are due immediately, and the server acknowledges them. The call therefore lasts until its own deadline."""
+    """PINGs are due immediately. The next one is sent only if an acknowledgement has ended the timeout of the last."""
     monkeypatch.setattr(dialing, "KEEPALIVE_SECONDS", 0.0)
+    monkeypatch.setattr(dialing, "KEEPALIVE_TIMEOUT_SECONDS", PATIENCE)
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     server.answer = never_respond
-    waiting_call = CallThread(pool, seconds=0.5)
-    error = waiting_call.end()
-    assert error.status.code == statuses.DEADLINE_EXCEEDED
+
+    with mock.patch.object(Exchange, "ping", autospec=True, side_effect=Exchange.ping) as ping:
+        waiting_call = CallThread(pool, seconds=None)
+        until(lambda: ping.call_count >= 5, "several PINGs are acknowledged")
+
+    assert waiting_call.answer is None
+    pool.close()
+    waiting_call.end()
 
 
 def test_a_server_that_ignores_pings_is_unavailable(

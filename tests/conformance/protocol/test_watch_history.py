@@ -278,7 +278,7 @@ def test_watch_resumes_over_a_restart_of_the_server(fresh):
     assert [event.kv.value for event in stream.events(3)] == [b"1", b"2", b"3"]
 
 
-def test_slow_reader_gets_every_event(wire, prefix):
+def test_a_burst_of_large_events_arrives_complete_and_in_order(wire, prefix):
     """8 MB of events are written before the test takes the first. A thread of `stream` keeps receiving meanwhile, so
     the server is not held back.
     """

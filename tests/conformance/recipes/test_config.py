@@ -20,7 +20,7 @@ import pytest
 import coord
 from coord.recipes.config.state import ConfigChange
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 @dataclass(frozen=True)
@@ -304,3 +304,13 @@ def test_a_deeply_nested_value_is_invalid_until_it_is_repaired(client: coord.Cli
         config.update({"limits": 5})
         assert config.current == {"limits": 5}
         assert config.error is None
+
+
+def test_an_update_returns_once_the_configuration_shows_it(client: coord.Client) -> None:
+    """A missed wakeup only delays an update until its timeout, so these have none. The second changes nothing."""
+    with client.config("/app/", Settings) as config:
+        for _ in range(2):
+            join = in_thread(lambda: config.update({"level": 1}, timeout=None))
+            join()
+            assert config.current.level == 1
+            client.put("/unrelated", "a later revision")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import signal
 import sys
+import time
 
 import pytest
 
@@ -113,4 +114,5 @@ def test_a_command_keeps_serving_while_clients_notice(server: ServerProcess, pre
 
         process.signal(signal.SIGTERM)
         until(lambda: client.instances(prefix.decode()) == (), "it is deregistered")
+        time.sleep(1)  # a command that had been signaled would have printed its line by then
         assert not process.printed_at("ending")

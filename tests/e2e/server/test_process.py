@@ -188,11 +188,27 @@ def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess)
     assert {key for keys in acknowledged for key in keys} <= kept
 
 
-def test_a_second_signal_ends_the_process_immediately(server: ServerProcess) -> None:
-    """SIGTERM and SIGINT arrive together, and the process ends with the status of one of them.
+HANGS_WHILE_STOPPING = """
+import asyncio, runpy
+from coord.server.server import Server
+Server.stop = lambda *_: asyncio.sleep(1000)
+runpy.run_module("coord.server", run_name="__main__")
+"""
 
-    A clean stop ends with that status too, so this does not show that the stop was cut short.
-    """
+
+def test_a_second_signal_ends_a_stop_that_hangs(server: ServerProcess) -> None:
+    server.argv = [sys.executable, "-c", HANGS_WHILE_STOPPING]
+    server.start()
+    server.signal(signal.SIGINT)
+    until(lambda: "shutting down" in server.log(), "the first signal is handled")
+
+    server.signal(signal.SIGTERM)
+
+    assert server.process is not None
+    assert server.process.wait(SECONDS) == -signal.SIGTERM
+
+
+def test_two_signals_together_end_the_process_with_the_status_of_one(server: ServerProcess) -> None:
     server.start()
 
     # While the process is paused, both signals become pending together.

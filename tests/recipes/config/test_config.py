@@ -63,7 +63,7 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
     assert "closed" in repr(opened)
 
 
-def test_an_update_without_changes_returns_immediately(server: Server, client: Client) -> None:
+def test_an_update_without_changes_has_a_revision_that_is_already_visible(server: Server, client: Client) -> None:
     """An update waits until its revision is visible. One that changes nothing must not wait for the store's latest
     revision, which never arrives as an event if it belongs to an unrelated key such as "/others".
     """

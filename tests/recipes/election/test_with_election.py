@@ -59,3 +59,10 @@ def test_leaving_the_block_does_not_end_the_term_of_another_thread(client: coord
     assert second.check(), "the second thread must still lead"
     election.__exit__(None, None, None)
     assert election.leader() is None
+
+
+def test_resigning_from_another_thread_tells_the_block_to_stop(client: coord.Client) -> None:
+    with client.election("cron") as leader:
+        join = in_thread(leader.resign)
+        join()
+        assert leader.lost

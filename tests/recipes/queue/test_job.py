@@ -514,3 +514,17 @@ async def test_asyncio_cancels_the_block_of_a_lost_job(sandbox: Sandbox) -> None
     await aio.Queue(sandbox.client(), "mail", ttl=600).put("x")
     with pytest.raises(JobLost):
         await work(sandbox.client())
+
+
+def test_a_job_that_is_cancelled_while_it_becomes_due_stays_cancelled(sandbox: Sandbox) -> None:
+    mail = mail_queue(sandbox)
+    other = mail_queue(sandbox)
+    other.put("first", delay=1)
+    second = other.put("second", delay=2)
+    sandbox.clock.advance(3)
+
+    # The consumer has read both jobs. The second is cancelled before the write that makes them ready.
+    lose_responses(sandbox.clients[0], NOT_APPLIED, then=lambda: other.cancel(second))
+    mail.take(timeout=1).ack()
+
+    assert mail.depth().total == 0
