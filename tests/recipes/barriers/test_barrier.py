@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import pytest
 
+from coord._core.model import TxnResult
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
-from coord.ops import Delete, Txn
+from coord.ops import Delete, Put, Txn
 from coord.types import Barrier
 from tests.support.direct_backend import Sandbox
 
@@ -91,6 +92,30 @@ def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
     client.while_waiting.append(lambda: client.failures.extend([CallTimeout("cut off")] * 40))
     with pytest.raises(OutcomeUnknown):
         Barrier(client, "step", parties=2).wait(timeout=4)
+
+
+def test_a_party_passes_if_its_late_arrival_completes_the_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The request that completes the round times out, and arrives just before the party deletes its key.
+
+    The other party has then passed, so this one must not report a timeout.
+    """
+    sandbox = sandbox_with_a_waiting_party()
+    client = sandbox.client()
+    commit = client._commit
+    delayed: list[Txn] = []
+
+    async def delay_arrival(request: Txn, *, deadline: float | None) -> TxnResult:
+        if any(isinstance(op, Put) and op.key == STEP + b"round" for op in request.then):
+            delayed.append(request)
+            sandbox.clock.advance(4)
+            raise CallTimeout("no response")
+        if delayed and request.writes:
+            sandbox.server.txn(delayed.pop())
+        return await commit(request, deadline=deadline)
+
+    monkeypatch.setattr(client, "_commit", delay_arrival)
+
+    assert Barrier(client, "step", parties=2).wait(timeout=4) == 1
 
 
 def test_a_failing_action_breaks_the_barrier() -> None:

@@ -249,6 +249,40 @@ def test_a_leader_reports_at_half_the_ttl() -> None:
     assert keys(sandbox) == [], "ending the iteration resigns"
 
 
+def test_transitions_pause_after_an_error() -> None:
+    """Without a pause, the caller's loop would spin for as long as the server is full."""
+    client = client_of(Sandbox())
+    client.failures += [SpaceExceeded("full")] * 20
+    received = Election(client, "cron").transitions("me", interval=2)
+    assert next(received).report is RoleReport.FIRST_FOLLOWER
+
+    before = client.now()
+    assert next(received).report is RoleReport.STILL_FOLLOWER
+    assert client.now() > before
+
+
+def test_a_term_of_transitions_leaves_no_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test keeps each watch alive, because the garbage collector would also close it."""
+    client = client_of(Sandbox())
+    open_watch = client.watch
+    kept = []
+
+    def keep_watch(*args: Any, **options: Any) -> object:
+        kept.append(open_watch(*args, **options))
+        return kept[-1]
+
+    monkeypatch.setattr(client, "watch", keep_watch)
+
+    received = Election(client, "cron").transitions("me")
+    leader = next(received).leader
+    assert leader is not None
+    assert client.hub.watchers
+
+    leader.resign()
+    assert next(received).report is RoleReport.TURNED_FOLLOWER
+    assert not client.hub.watchers
+
+
 def test_a_follower_turns_leader_and_follower_again() -> None:
     sandbox = Sandbox()
     held = Election(client_of(sandbox), "cron").campaign("other")

@@ -13,6 +13,7 @@ from coord.errors import NoInstances
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.addresses import AddressIndex
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, new_instance
 from tests.recipes.registry.stepped import Client, addresses, catch_up, register
 from tests.support.direct_backend import Sandbox, registration_of
@@ -127,3 +128,14 @@ def test_defaults_fit_the_other_arguments() -> None:
     store(sandbox, "far", "b:1")
     with View(Client(sandbox), "s", zone="z") as view:  # a zone selects the strategy "zone_first"
         assert picked_ids(view) == {"near"}
+
+
+def test_nothing_is_kept_of_an_address_without_instances() -> None:
+    """Each rollout brings new addresses, so a view would otherwise grow forever."""
+    instance = new_instance("s", "a:1", id="a")
+    index = AddressIndex()
+
+    index.update({instance.key: instance})
+    index.update({instance.key: None})
+
+    assert vars(index) == vars(AddressIndex())

@@ -170,6 +170,19 @@ def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(
             assert one.get(key) == stored
 
 
+def test_a_leaving_worker_does_not_overwrite_a_successor_that_has_just_registered(port, monkeypatch, coord_client):
+    """Under gunicorn, a leaving worker reads its key, pauses, and writes it again. It is replaced during the pause."""
+    monkeypatch.setattr(listening.GunicornMaster, "listening", True)
+    old = coord_client.serving("orders", "127.0.0.1:80", ttl=600).open()
+    (instance,) = until(lambda: coord_client.instances("orders"), "the old worker has registered")
+
+    lease = coord_client.lease.grant(600).id
+    monkeypatch.setattr(type(old), "_pause", lambda *_: coord_client.put(instance.key, "successor", lease=lease))
+    old.close()
+
+    assert coord_client.get(instance.key).text == "successor"
+
+
 def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coord_client):
     """The time allowed for starting is 0, so each of the four lookups that miss port 80 is late."""
     # The process listens on port 81 for the first four lookups, and then on port 80.
