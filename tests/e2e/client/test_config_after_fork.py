@@ -84,10 +84,13 @@ def test_a_child_that_starts_during_an_outage_gets_changes_and_reports_them(in_c
 
 def test_closing_during_the_first_read_does_not_wait_and_leaves_nothing(in_child: InChild) -> None:
     log = in_child("""
+        from unittest.mock import Mock
+
+        config._begin = first_read = Mock(wraps=config._begin)
         writer.update({"level": "missed"})
         with outage():
             config.after_fork()
-            until(lambda: config._reopen_locks, "the thread has begun")
+            until(lambda: first_read.called, "the read has begun")
             config.close()
             assert threads("reopen")
 
