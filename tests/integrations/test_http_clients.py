@@ -431,6 +431,20 @@ def test_requests_keeps_its_connections_while_a_service_grows(start: Start) -> N
     assert [len(instance.peers) for instance in instances] == [1] * 26
 
 
+def test_requests_drops_pools_when_a_service_shrinks(start: Start) -> None:
+    """Otherwise the spare pools would fill up with the sockets of instances that have left."""
+    instances = [start() for _ in range(14)]
+    adapter = Adapter()
+
+    with requests.Session() as session:
+        session.mount("http://", adapter)
+        send_until_received(partial(session.get, URL), instances)
+
+        for instance in instances[1:]:
+            instance.registration.close()
+        until(lambda: session.get(URL).ok and len(adapter.poolmanager.pools) == 11, "three pools are dropped")
+
+
 @pytest.mark.parametrize("adapter", [partial(Adapter, 10), partial(Adapter, pool_connections=10)])
 def test_requests_respects_an_explicit_number_of_pools(start: Start, adapter: Callable[[], Adapter]) -> None:
     """Ten is also the default of requests."""
