@@ -10,11 +10,14 @@ import re
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
+MAX_ADDRESS_LENGTH: Final = 512
+"""Room for any hostname with a port and credentials. A stored address can be long enough to take seconds to parse."""
+
 _ADDRESS: Final = re.compile(
     r"""
     (?: [^/]* @ )?  # credentials, which are ignored
     (?P<netloc>
-        (?: (?P<host>[\w.-]{1,253}) | \[ (?P<ipv6>[0-9a-fA-F:.]+) (?: %[\w.-]{1,15} )? \] )
+        (?: (?P<host>[\w.-]{1,253}) | \[ (?P<ipv6> [0-9a-fA-F:.]+ (?: %[\w.-]{1,15} )? ) \] )
         (?: : (?P<port>[0-9]{1,5}) )?
     )
     /?
@@ -25,6 +28,9 @@ _ADDRESS: Final = re.compile(
 
 def netloc_of(address: str) -> str | None:
     """Return the host of an address with its port, if it has one. Return None if the address is unusable."""
+    if len(address) > MAX_ADDRESS_LENGTH:
+        return None
+
     match = _ADDRESS.fullmatch(address)
     if match is None:
         return None
@@ -33,12 +39,21 @@ def netloc_of(address: str) -> str | None:
 
     try:
         if match["ipv6"]:
-            IPv6Address(match["ipv6"])
+            _check_ipv6(match["ipv6"])
         else:
             _check_host(match["host"])
     except ValueError:
         return None
     return match["netloc"]
+
+
+def _check_ipv6(host: str) -> None:
+    """Raise `ValueError` unless a host is an IPv6 address whose zone, if it has one, every library accepts."""
+    zone = IPv6Address(host).scope_id
+    if zone and not zone.replace("25", ""):
+        raise ValueError("aiohttp decodes %25 repeatedly, which would leave an empty zone")
+
+    _check_host(host)  # an address with a zone is encoded like a hostname
 
 
 def _check_host(host: str) -> None:
@@ -48,5 +63,5 @@ def _check_host(host: str) -> None:
         IPv4Address(host)
 
     for label in labels:
-        if not 1 <= len(label) <= 63 or label.startswith("xn--"):
+        if not 1 <= len(label) <= 63 or "xn--" in label:  # httpx2 looks for it anywhere
             raise ValueError(f"invalid label {label!r}")

@@ -28,6 +28,7 @@ from grpc import ChannelConnectivity
 from coord import Instance
 from coord._core.callables import check_inline, notify
 from coord.errors import ClosedError, NoInstances
+from coord.integrations._addresses import MAX_ADDRESS_LENGTH
 from coord.integrations._grpc_groups import Group, divide
 from coord.integrations._retry import DOMAIN
 
@@ -348,6 +349,9 @@ def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
 
     `period` is only used to expire the cache.
     """
+    if len(address) > MAX_ADDRESS_LENGTH:
+        return []
+
     try:
         parts = urlsplit(f"//{address}")
         if not parts.port:  # for a URL, the lookup of the host "http" would only delay the calls

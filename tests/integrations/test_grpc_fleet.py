@@ -131,6 +131,14 @@ def test_calls_avoid_groups_without_a_connection(fleet: Fleet, call: Call) -> No
     until(round_succeeds, "the survivor gets all calls")
 
 
+def test_an_overlong_address_is_not_resolved(coord_client: coord.Client) -> None:
+    """Encoding a huge hostname would block all calls for a minute. This address would resolve, but for its length."""
+    coord_client.register("orders", "@" * 1000 + "127.0.0.1:1").open()
+
+    with channel("orders") as orders, pytest.raises(coord.NoInstances):
+        orders.unary_unary(FIND)(b"", timeout=PATIENCE)
+
+
 def addresses(ports: Iterable[int]) -> set[tuple[str, int]]:
     return {("127.0.0.1", port) for port in ports}
 

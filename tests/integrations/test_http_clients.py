@@ -335,13 +335,15 @@ def test_without_a_usable_address(coord_client: coord.Client, send: Send) -> Non
 def test_unusable_addresses_are_skipped(
     coord_client: coord.Client, send: Send, good: Instance, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each would raise an error or change the path. They outweigh `good`, so that picking again does not find it."""
-    hosts = ["", "127.0.0.999", "127.1", "a..b", "xn--", "\N{SNOWMAN}", "a" * 64, "a b", "[::1", "[1]", "::1"]
+    """Each would raise, change the path or be slow to parse. They outweigh `good`, so picking again misses it."""
+    hosts = ["", "127.0.0.999", "127.1", "a..b", "a_xn--", "\N{SNOWMAN}", "a" * 64, "a b", "[::1", "[1]", "::1"]
     unusable = [
         *(f"{host}:80" for host in hosts),
+        *(f"[::1%{zone}]:80" for zone in ("25", "2525", "a..b", "xn--")),
         *(f"app:secret@127.0.0.1:{port}" for port in ("None", "0", "65536")),
         *(good.address + suffix for suffix in ("/admin", "/admin#", "?", "#", "\\admin", "\n")),
         f"http://app@{good.address}",
+        "@" * 1000 + good.address,
     ]
     for address in unusable:
         coord_client.register("orders", address, weight=1000).open()
