@@ -43,18 +43,37 @@ def reserve_revision(folder: Path, snapshot_revision: int) -> int:
     """
     from coord.server.snapshot.restore import REVISION_BUMP
 
-    file = folder / _REVISION_FILE
-    try:
-        previous = int(file.read_text())
-    except FileNotFoundError:
-        previous = 0
-    except ValueError as error:
-        raise UsageError(f"{file} must contain a number; delete it to rely on this machine's clock") from error
-
+    previous = _reserved_revision(folder)
     microseconds = time.time_ns() // 1000
     revision = max(microseconds, snapshot_revision + REVISION_BUMP, previous + REVISION_BUMP)
-    write_private(file, f"{revision}\n".encode())
+    write_private(folder / _REVISION_FILE, f"{revision}\n".encode())
     return revision
+
+
+def check_restored(folder: Path, revision: int) -> None:
+    """Raise `UsageError` if the cluster's `revision` is below the one that was reserved for the latest restore.
+
+    etcdutl adds its bump to whichever snapshot it is given, so an older one yields a healthy cluster with old tokens.
+    """
+    reserved = _reserved_revision(folder)
+    if revision < reserved:
+        raise UsageError(
+            f"the cluster is at revision {revision}, but the latest restore starts at {reserved}. "
+            "The members were not restored, or from an older snapshot, or with other commands, so data may be missing "
+            "and fencing tokens may repeat. Restore them again, beginning with `coord cluster prepare-restore`. "
+            f"If you have called off that restore, delete {folder / _REVISION_FILE} instead"
+        )
+
+
+def _reserved_revision(folder: Path) -> int:
+    """Return the latest result of `reserve_revision`, or 0 if there is none."""
+    file = folder / _REVISION_FILE
+    try:
+        return int(file.read_text())
+    except FileNotFoundError:
+        return 0
+    except ValueError as error:
+        raise UsageError(f"{file} must contain a number; delete it to rely on this machine's clock") from error
 
 
 def restore_commands(servers: Mapping[str, Mapping[str, Any]], snapshot: str, bump: int) -> dict[str, str]:

@@ -24,6 +24,7 @@ from tests.support.waiting import retry_until_response, until
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
 
 INIT = guide("1. Create the keys and the configuration")
+RETIRE = guide("2. Retire the old server, and save its data")
 ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
 
 
@@ -166,7 +167,7 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
     old.close()
 
     site.run(INIT)
-    site.run(guide("2. Retire the old server, and save its data"))
+    site.run(RETIRE)
     forgotten = site.attempt("coord lock stock -- true")
     assert forgotten.returncode != 0
     assert "the local server is disabled" in forgotten.stderr
@@ -250,6 +251,30 @@ def test_a_member_that_was_not_restored_is_reported_without_harm(site: Site) -> 
         [error] = errors(root)
         held.put("apples", "11")
     assert f"different data: {ADDRESSES['c']} " in error
+
+
+def test_a_restore_of_an_older_snapshot_is_refused(site: Site) -> None:
+    """The hosts still have an earlier backup.db. All members agree, so `doctor` cannot tell."""
+    with coord.connect("memory://") as client:
+        for file in ("older.db", "backup.db"):
+            client.put("saved in", file)
+            client.maintenance.snapshot(site.home / file)
+
+    site.run(INIT)
+    for command in site.prepare_restore().values():
+        site.run(command.replace("backup.db", "older.db"))
+    site.install("abc")
+    site.start("abc")
+
+    assert "from an older snapshot" in site.attempt(f"{ADD_USER} --yes").stderr
+    assert not (site.home / "prod/shop").exists()
+
+
+def test_the_data_of_an_earlier_move_is_not_saved(site: Site) -> None:
+    site.run("mkdir -m 700 local local.moved local.moved/data")
+
+    assert site.attempt(RETIRE).returncode != 0
+    assert not (site.home / "backup.db").exists()
 
 
 def test_a_new_cluster_says_that_it_is_empty(site: Site) -> None:
