@@ -139,6 +139,7 @@ def replace_the_leader(site: Site) -> str:
 
     adding = site.spawn(member_add)
     adding.wait_for("waiting until it has caught up", PATIENCE)
+    assert "finish with: coord member promote" in adding.text
     check_promotion_through_a_follower(site, survivors)
 
     site.install("d")
