@@ -120,6 +120,26 @@ def test_closing_just_after_the_first_read_stops_the_tasks_that_follow_it(in_chi
     """)
 
 
+def test_a_signal_handler_that_closes_during_the_first_use_leaves_nothing(in_child: InChild) -> None:
+    """Unlike another thread, the handler cannot wait until the last task has been started."""
+    in_child("""
+        signal.signal(signal.SIGUSR1, lambda *_: config.close())
+        start = client._background
+
+        def signal_and_start(function, *, name):
+            if name.startswith("report"):
+                signal.raise_signal(signal.SIGUSR1)
+            return start(function, name=name)
+
+        client._background = signal_and_start
+        with contextlib.suppress(coord.errors.ClosedError):
+            config.current
+
+        until(lambda: config.closed and not threads(prefix), "all threads of the configuration have ended")
+        assert not client.failures
+    """)
+
+
 def test_a_failure_is_logged_and_a_second_call_has_no_effect(in_child: InChild) -> None:
     """An in-memory server stays in the parent, so its configuration cannot be reopened."""
     code = """
