@@ -14,7 +14,7 @@ import coord
 from tests.support.servers import ServerProcess, running_cluster
 from tests.support.waiting import PATIENCE, until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.linux]
 
 LIMIT = 128
 
