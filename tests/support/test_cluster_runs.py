@@ -55,7 +55,7 @@ def test_unknown_outcomes_of_own_writes_are_excused() -> None:
         backend: Any = BrokenBackend(error)
         guard: Any = SimpleNamespace(_hold=SimpleNamespace(backend=backend), proof=(), check=lambda: None)
         assert is_own_write(raised(backend.txn())) == excused
-        assert is_own_write(raised(FencedTxnBase(guard)._commit(timeout=1.0))) == excused
+        assert is_own_write(raised(FencedTxnBase(guard).put("k", "v")._commit(timeout=1.0))) == excused
         assert is_own_write(ExceptionGroup("tasks", [raised(backend.txn())])) == excused
 
 
