@@ -526,6 +526,13 @@ def test_only_added_and_restored_members_of_etcd_join_an_existing_cluster(capsys
     assert states("abde") == ["existing"] * 4
 
 
+def test_prepare_restore_says_how_many_keys_the_snapshot_has(capsys, snapshot):
+    run_cli(capsys, "cluster", "init", "prod", "--etcd", *MEMBERS)
+
+    out = run_cli(capsys, "cluster", "prepare-restore", "prod", "backup.db").out
+    assert "Verified backup.db. Number of keys: 1" in out.splitlines()
+
+
 def test_a_converted_folder_keeps_its_keys_and_settings(capsys, snapshot):
     run_cli(capsys, "cluster", "init", "prod", *MEMBERS)
     edit("abc", {"auto-compaction-retention": "24h", "wal-dir": "/wal"})

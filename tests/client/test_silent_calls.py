@@ -60,3 +60,10 @@ def test_status_finds_a_member_that_responds(
 
         with pytest.raises(CoordError):
             client.status(dead.url, timeout=0)
+
+
+def test_the_status_of_a_named_endpoint_needs_no_other(coord_client: coord.Client) -> None:
+    """Nothing listens at the client's own endpoints."""
+    [alive] = coord_client.endpoints
+    with coord.connect(["127.0.0.1:1", "127.0.0.1:2"], timeout=PATIENCE) as client:
+        assert client.status(alive).endpoint == alive

@@ -102,6 +102,23 @@ def test_closing_during_the_first_read_does_not_wait_and_leaves_nothing(in_child
     assert "Traceback" not in log
 
 
+def test_an_open_that_is_overtaken_by_a_close_raises_and_leaves_nothing(in_child: InChild) -> None:
+    in_child("""
+        read = config._begin
+
+        async def close_and_read(*arguments):
+            config.close()
+            await read(*arguments)
+
+        config._begin = close_and_read
+        with contextlib.suppress(coord.UsageError):
+            config.open()
+            sys.exit("it did not raise")
+
+        until(lambda: config.closed and not threads(prefix), "all threads of the configuration have ended")
+    """)
+
+
 def test_closing_just_after_the_first_read_stops_the_tasks_that_follow_it(in_child: InChild) -> None:
     """Another thread closes the configuration just before its last task is started."""
     in_child("""
