@@ -19,7 +19,7 @@ LISTING: Final = ROOT / "tests/style/api.txt"
 
 Definition = tuple[Source, ast.stmt]
 
-_INTERNAL_SPECIAL_NAMES: Final = ("__del__", "__init_subclass__", "__post_init__", "__repr__", "__slots__")
+_INTERNAL_SPECIAL_NAMES: Final = ("__attrs__", "__del__", "__init_subclass__", "__post_init__", "__repr__", "__slots__")
 
 
 def public_names() -> Iterator[tuple[str, Source, str]]:
