@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Final, TypeVar
 
 T = TypeVar("T")
 
 _TAKEN: Final = object()  # marks a missing entry of `Guards`
 _GENERATOR_FLAGS: Final = 0x20 | 0x200  # CO_GENERATOR and CO_ASYNC_GENERATOR of `inspect`, which is slow to import
+_BLOCK_METHODS: Final = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__"})
 
 
 class Guards(dict[T, object]):
@@ -69,7 +71,7 @@ class Blocks(dict[T, tuple[int | None, object]]):
 
 
 def calling_generator() -> int | None:
-    """Identify the generator that has called ``__enter__`` or ``__exit__``. Return None for any other caller.
+    """Identify the generator whose own block is being entered or left. Return None for any other block.
 
     The result is the ID of its frame. A reference to the frame would keep the variables of an abandoned generator
     alive, and with them its lock.
@@ -78,4 +80,21 @@ def calling_generator() -> int | None:
         frame = sys._getframe(2)
     except ValueError:  # the caller is not Python code, as with `atexit`
         return None
-    return id(frame) if frame.f_code.co_flags & _GENERATOR_FLAGS else None
+
+    if not frame.f_code.co_flags & _GENERATOR_FLAGS or _is_unpaired_call(frame):
+        return None
+    return id(frame)
+
+
+def _is_unpaired_call(frame: FrameType) -> bool:
+    """Return whether a frame is calling ``__enter__`` or ``__exit__`` by name, and leaves the other to other code."""
+    named = _BLOCK_METHODS.intersection(frame.f_code.co_names)  # a ``with`` statement names neither
+    if len(named) != 1:
+        return False
+
+    import dis  # slow to import, and rarely needed
+
+    # The generator may have ``with`` statements on other lines.
+    (method,) = named
+    calls = [step.positions for step in dis.get_instructions(frame.f_code) if step.argval == method]
+    return any(call is not None and call.end_lineno == frame.f_lineno for call in calls)

@@ -9,7 +9,7 @@ import asyncio
 import weakref
 from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 
 import coord
 from coord.types import LeaseState
@@ -83,6 +83,36 @@ def test_a_block_with_one_end_in_a_generator_belongs_to_its_thread(coord_client:
 
         assert own.state is LeaseState.RELEASED
         assert other.state is LeaseState.HELD
+
+
+def test_a_generator_may_leave_the_exit_to_its_caller(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 3)
+
+    def enter() -> Generator[coord.Guard, None, None]:
+        yield gpus.__enter__()
+        with gpus as held:
+            yield held
+
+    with gpus as outer, closing(enter()) as body:
+        explicit = next(body)
+        own = next(body)
+        gpus.__exit__(None, None, None)
+
+        assert [outer.state, explicit.state, own.state] == [LeaseState.HELD, LeaseState.RELEASED, LeaseState.HELD]
+
+
+def test_a_generator_that_makes_both_calls_releases_its_own_guard(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+
+    def enter_and_leave() -> Iterator[coord.Guard]:
+        yield gpus.__enter__()
+        gpus.__exit__(None, None, None)
+
+    body = enter_and_leave()
+    own = next(body)
+    with gpus as other:
+        next(body, None)
+        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
 
 
 def test_an_abandoned_generator_frees_its_lock_immediately(coord_client: coord.Client) -> None:
