@@ -76,6 +76,14 @@ def is_private(path: Path) -> bool:
         return not path.stat().st_mode & 0o077
 
 
+def is_writable_by_others(path: Path) -> bool:
+    """Whether other users can change the file. On Windows, any access counts."""
+    if sys.platform == "win32":
+        return not win32.is_private(str(path))
+    else:
+        return bool(path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
 def copy_permissions(source: Path, target: Path) -> None:
     """Copy a file's mode and, if permitted, its owner."""
     status = source.stat()

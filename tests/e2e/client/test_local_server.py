@@ -309,6 +309,15 @@ def test_a_directory_that_appears_after_the_client_is_checked_too(local: LocalSe
         assert api.run(client.get("password")) is None
 
 
+def test_a_running_client_still_connects_if_others_can_only_read_the_directory(local: LocalServer, api: Api) -> None:
+    """After a ``chmod 755``, a holder must be able to open the connection that renews its lock."""
+    with api.connect(None, timeout=PATIENCE) as client:
+        local.ensure()
+        local.directory.chmod(0o755)
+
+        assert api.run(client.lock("stock").acquire(timeout=PATIENCE))
+
+
 BLOCKING: dict[str, Callable[[coord.Client], object]] = {
     "lock": lambda client: client.lock("x").acquire(),
     "semaphore": lambda client: client.semaphore("x", 2).acquire(),
