@@ -8,6 +8,7 @@ the acquisition, which `[1:]` skips.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -92,12 +93,17 @@ def test_the_wait_is_reported(client, seen):
 
     The second has to wait for its release, so it reports a longer time.
     """
+    began = time.monotonic()
     first = client.lock("a").acquire()
+    first_duration = time.monotonic() - began
 
     waiting = threading.Thread(target=lambda: client.lock("a").acquire().release())
     waiting.start()
     until(lambda: len(client.lock("a").contenders()) == 2, "the second one waits")
 
+    # On a busy machine, a free lock can take longer than a short wait.
+    release_at = time.monotonic() + first_duration
+    until(lambda: time.monotonic() > release_at, "the second one has waited longer")
     first.release()
     waiting.join()
 
