@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from types import FrameType
-from typing import Final, TypeVar
+from types import CodeType
+from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
+CallSite: TypeAlias = tuple[CodeType, int, object]
+"""A function, a line in it, and the generator, thread or task that runs it."""
+
 _TAKEN: Final = object()  # marks a missing entry of `Guards`
 _GENERATOR_FLAGS: Final = 0x20 | 0x200  # CO_GENERATOR and CO_ASYNC_GENERATOR of `inspect`, which is slow to import
-_BLOCK_METHODS: Final = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__"})
 
 
 class Guards(dict[T, object]):
@@ -40,61 +42,41 @@ class Guards(dict[T, object]):
         return None
 
 
-class Blocks(dict[T, tuple[int | None, object]]):
-    """Maps the guards of open blocks to the generator, if any, and the thread or task that entered them, oldest first.
-
-    A thread does not identify a generator's block: generators take turns in one thread, and move between threads.
-    """
+class Blocks(dict[T, tuple[CallSite | None, object]]):
+    """Maps the guards of open blocks to the call site and the thread or task that entered them, oldest first."""
 
     __slots__ = ()
 
-    def take(self, generator: int | None, caller: object) -> T | None:
+    def take(self, site: CallSite | None, caller: object) -> T | None:
         """Remove and return the guard of the block that is being left, or None if no block is open."""
         entries = dict(self).items()
 
-        # A ``with`` statement ends in the generator in which it began, or outside of one in the same thread or task.
-        for guard, (entered_in, entered_by) in reversed(entries):
-            is_same_block = entered_in == generator and (generator is not None or entered_by == caller)
-            if is_same_block and self.pop(guard, None) is not None:
+        # Python attributes both calls of a ``with`` statement to the same line, however the block ends.
+        for guard, (entered_at, _) in reversed(entries):
+            if site is not None and entered_at == site and self.pop(guard, None) is not None:
                 return guard
 
-        # With an `ExitStack` or explicit calls, only one end of the block may be in a generator.
+        # With an `ExitStack` or explicit calls, the two ends have only their thread or task in common.
         for guard, (_, entered_by) in reversed(entries):
             if entered_by == caller and self.pop(guard, None) is not None:
                 return guard
 
-        # It may also have begun in another thread. Take the oldest then, because the newest may belong to a successor.
+        # The block began in another thread. Take the oldest, because the newest may belong to a successor.
         for guard, _ in entries:
             if self.pop(guard, None) is not None:
                 return guard
         return None
 
 
-def calling_generator() -> int | None:
-    """Identify the generator whose own block is being entered or left. Return None for any other block.
-
-    The result is the ID of its frame. A reference to the frame would keep the variables of an abandoned generator
-    alive, and with them its lock.
-    """
+def call_site(caller: object) -> CallSite | None:
+    """Return where `caller`, the current thread or task, has called ``__enter__`` or ``__exit__``."""
     try:
         frame = sys._getframe(2)
-    except ValueError:  # the caller is not Python code, as with `atexit`
+    except ValueError:  # the call is not from Python code, as with `atexit`
         return None
 
-    if not frame.f_code.co_flags & _GENERATOR_FLAGS or _is_unpaired_call(frame):
-        return None
-    return id(frame)
-
-
-def _is_unpaired_call(frame: FrameType) -> bool:
-    """Return whether a frame is calling ``__enter__`` or ``__exit__`` by name, and leaves the other to other code."""
-    named = _BLOCK_METHODS.intersection(frame.f_code.co_names)  # a ``with`` statement names neither
-    if len(named) != 1:
-        return False
-
-    import dis  # slow to import, and rarely needed
-
-    # The generator may have ``with`` statements on other lines.
-    (method,) = named
-    calls = [step.positions for step in dis.get_instructions(frame.f_code) if step.argval == method]
-    return any(call is not None and call.end_lineno == frame.f_lineno for call in calls)
+    # Generators take turns in one thread, and move between threads, so only the frame identifies one. A reference to
+    # the frame would keep the variables of an abandoned generator alive, and with them its lock.
+    code = frame.f_code
+    runner = id(frame) if code.co_flags & _GENERATOR_FLAGS else caller
+    return code, frame.f_lineno, runner

@@ -10,9 +10,12 @@ import weakref
 from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from queue import Queue
+from threading import Event
 
 import coord
 from coord.types import LeaseState
+from tests.support.waiting import PATIENCE
 
 
 def stream(recipe: AbstractContextManager[coord.Guard]) -> Generator[coord.Guard, None, None]:
@@ -86,33 +89,56 @@ def test_a_block_with_one_end_in_a_generator_belongs_to_its_thread(coord_client:
 
 
 def test_a_generator_may_leave_the_exit_to_its_caller(coord_client: coord.Client) -> None:
-    gpus = coord_client.semaphore("gpus", 3)
+    gpus = coord_client.semaphore("gpus", 2)
+    enter = gpus.__enter__
 
-    def enter() -> Generator[coord.Guard, None, None]:
-        yield gpus.__enter__()
-        with gpus as held:
-            yield held
+    def body() -> Iterator[coord.Guard]:
+        yield enter()
 
-    with gpus as outer, closing(enter()) as body:
-        explicit = next(body)
-        own = next(body)
+    with gpus as outer:
+        (explicit,) = body()
         gpus.__exit__(None, None, None)
 
-        assert [outer.state, explicit.state, own.state] == [LeaseState.HELD, LeaseState.RELEASED, LeaseState.HELD]
+        assert [outer.state, explicit.state] == [LeaseState.HELD, LeaseState.RELEASED]
 
 
-def test_a_generator_that_makes_both_calls_releases_its_own_guard(coord_client: coord.Client) -> None:
+def test_an_explicit_exit_in_a_generator_ends_the_newest_block_of_its_thread(coord_client: coord.Client) -> None:
     gpus = coord_client.semaphore("gpus", 2)
 
-    def enter_and_leave() -> Iterator[coord.Guard]:
-        yield gpus.__enter__()
-        gpus.__exit__(None, None, None)
+    def leave() -> Generator[coord.Guard, None, None]:
+        with gpus as held:
+            yield held
+            gpus.__exit__(None, None, None)
+            yield held
 
-    body = enter_and_leave()
-    own = next(body)
-    with gpus as other:
-        next(body, None)
-        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
+    with closing(leave()) as body:
+        own = next(body)
+        explicit = gpus.__enter__()
+        next(body)
+
+        assert [own.state, explicit.state] == [LeaseState.HELD, LeaseState.RELEASED]
+
+
+def test_threads_in_one_statement_release_their_own_guards(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+    guards: Queue[coord.Guard] = Queue()
+
+    def hold(until: Event) -> None:
+        with gpus as held:
+            guards.put(held)
+            until.wait(PATIENCE)
+
+    first_ends, second_ends = Event(), Event()
+    with ThreadPoolExecutor() as pool:
+        first_call = pool.submit(hold, first_ends)
+        first = guards.get(timeout=PATIENCE)
+        pool.submit(hold, second_ends)
+        second = guards.get(timeout=PATIENCE)
+
+        first_ends.set()
+        first_call.result()
+        assert [first.state, second.state] == [LeaseState.RELEASED, LeaseState.HELD]
+        second_ends.set()
 
 
 def test_an_abandoned_generator_frees_its_lock_immediately(coord_client: coord.Client) -> None:
