@@ -9,15 +9,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from types import CodeType
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-CallSite: TypeAlias = tuple[CodeType, int, object]
-"""A function, a line in it, and the generator, thread or task that runs it."""
-
 _TAKEN: Final = object()  # marks a missing entry of `Guards`
-_GENERATOR_FLAGS: Final = 0x20 | 0x200  # CO_GENERATOR and CO_ASYNC_GENERATOR of `inspect`, which is slow to import
 
 
 class Guards(dict[T, object]):
@@ -42,8 +38,39 @@ class Guards(dict[T, object]):
         return None
 
 
+class CallSite(NamedTuple):
+    """The place from which ``__enter__`` or ``__exit__`` was called."""
+
+    frame_id: int  # the frame itself would keep the variables of an abandoned generator alive, and with them its lock
+    code: CodeType  # the ID of a finished frame is reused
+    line: int
+    instruction: int
+
+
+def call_site() -> CallSite | None:
+    """Return the call site of the calling method, or None if it was not called from Python code, as with `atexit`."""
+    try:
+        frame = sys._getframe(2)
+    except ValueError:
+        return None
+    return CallSite(id(frame), frame.f_code, frame.f_lineno, frame.f_lasti)
+
+
+def _is_one_statement(start: CallSite | None, end: CallSite | None) -> bool:
+    """Return whether two calls are the ends of one ``with`` statement, which Python attributes to the same line."""
+    if start is None or end is None:
+        return False
+
+    # An executor or a tracing proxy also makes both calls on one line, but with the same instruction.
+    is_same_frame = start.frame_id == end.frame_id and start.code is end.code
+    return is_same_frame and start.line == end.line and start.instruction < end.instruction
+
+
 class Blocks(dict[T, tuple[CallSite | None, object]]):
-    """Maps the guards of open blocks to the call site and the thread or task that entered them, oldest first."""
+    """Maps the guards of open blocks to the call site and the thread or task that entered them, oldest first.
+
+    A thread alone does not identify a block: generators take turns in one thread, and move between threads.
+    """
 
     __slots__ = ()
 
@@ -51,9 +78,8 @@ class Blocks(dict[T, tuple[CallSite | None, object]]):
         """Remove and return the guard of the block that is being left, or None if no block is open."""
         entries = dict(self).items()
 
-        # Python attributes both calls of a ``with`` statement to the same line, however the block ends.
         for guard, (entered_at, _) in reversed(entries):
-            if site is not None and entered_at == site and self.pop(guard, None) is not None:
+            if _is_one_statement(entered_at, site) and self.pop(guard, None) is not None:
                 return guard
 
         # With an `ExitStack` or explicit calls, the two ends have only their thread or task in common.
@@ -66,17 +92,3 @@ class Blocks(dict[T, tuple[CallSite | None, object]]):
             if self.pop(guard, None) is not None:
                 return guard
         return None
-
-
-def call_site(caller: object) -> CallSite | None:
-    """Return where `caller`, the current thread or task, has called ``__enter__`` or ``__exit__``."""
-    try:
-        frame = sys._getframe(2)
-    except ValueError:  # the call is not from Python code, as with `atexit`
-        return None
-
-    # Generators take turns in one thread, and move between threads, so only the frame identifies one. A reference to
-    # the frame would keep the variables of an abandoned generator alive, and with them its lock.
-    code = frame.f_code
-    runner = id(frame) if code.co_flags & _GENERATOR_FLAGS else caller
-    return code, frame.f_lineno, runner

@@ -1,4 +1,4 @@
-"""Generators that share a recipe object release their own guards.
+"""Blocks that share a recipe object release their own guards, even in generators.
 
 `stream(recipe)` stands for the body of a streamed response. Its first step enters a block, and yields the guard.
 """
@@ -10,12 +10,10 @@ import weakref
 from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from queue import Queue
-from threading import Event
+from functools import partial
 
 import coord
 from coord.types import LeaseState
-from tests.support.waiting import PATIENCE
 
 
 def stream(recipe: AbstractContextManager[coord.Guard]) -> Generator[coord.Guard, None, None]:
@@ -119,26 +117,56 @@ def test_an_explicit_exit_in_a_generator_ends_the_newest_block_of_its_thread(coo
         assert [own.state, explicit.state] == [LeaseState.HELD, LeaseState.RELEASED]
 
 
-def test_threads_in_one_statement_release_their_own_guards(coord_client: coord.Client) -> None:
+def test_a_recursive_call_may_leave_its_block_and_enter_it_again(coord_client: coord.Client) -> None:
+    lock = coord_client.rlock("tree")
+
+    def visit(depth: int) -> None:
+        with lock as held:
+            if depth:
+                visit(depth - 1)
+                assert held.state is LeaseState.HELD
+            else:
+                lock.__exit__(None, None, None)
+                lock.__enter__()
+
+    visit(1)
+
+
+def test_calls_that_one_line_forwards_belong_to_their_threads(coord_client: coord.Client) -> None:
     gpus = coord_client.semaphore("gpus", 2)
-    guards: Queue[coord.Guard] = Queue()
+    enter = partial(gpus.__enter__)
+    leave = partial(gpus.__exit__, None, None, None)
+    proxy = (call() for call in (enter, enter, leave))
 
-    def hold(until: Event) -> None:
-        with gpus as held:
-            guards.put(held)
-            until.wait(PATIENCE)
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        own = next(proxy)
+        other = pool.submit(lambda: next(proxy)).result()
+        stack.push(gpus)
+        next(proxy)
 
-    first_ends, second_ends = Event(), Event()
-    with ThreadPoolExecutor() as pool:
-        first_call = pool.submit(hold, first_ends)
-        first = guards.get(timeout=PATIENCE)
-        pool.submit(hold, second_ends)
-        second = guards.get(timeout=PATIENCE)
+        assert own is not None
+        assert other is not None
+        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
 
-        first_ends.set()
-        first_call.result()
-        assert [first.state, second.state] == [LeaseState.RELEASED, LeaseState.HELD]
-        second_ends.set()
+
+def test_blocks_on_one_line_end_in_reverse_order(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+    states: list[LeaseState] = []
+
+    with gpus as outer, ExitStack() as between, gpus as inner:
+        between.callback(lambda: states.extend([outer.state, inner.state]))
+
+    assert states == [LeaseState.HELD, LeaseState.RELEASED]
+
+
+def test_an_exit_in_a_thread_without_a_block_ends_the_oldest(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+    oldest = gpus.__enter__()
+
+    with gpus as newest, ThreadPoolExecutor() as pool:
+        pool.submit(gpus.__exit__, None, None, None).result()
+
+        assert [oldest.state, newest.state] == [LeaseState.RELEASED, LeaseState.HELD]
 
 
 def test_an_abandoned_generator_frees_its_lock_immediately(coord_client: coord.Client) -> None:
