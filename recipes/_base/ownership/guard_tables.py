@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-_TAKEN: Final = object()  # marks a missing entry of `Guards`
+_TAKEN: Final = object()  # marks a missing entry of `Guards`, whose values can be None
 
 
 class Guards(dict[T, object]):
@@ -42,7 +42,7 @@ class CallSite(NamedTuple):
     """The place from which ``__enter__`` or ``__exit__`` was called."""
 
     frame_id: int  # the frame itself would keep the variables of an abandoned generator alive, and with them its lock
-    code: CodeType  # the ID of a finished frame is reused
+    code: CodeType  # another function's frame may reuse the ID
     line: int
     instruction: int
 
@@ -61,9 +61,11 @@ def _is_one_statement(start: CallSite | None, end: CallSite | None) -> bool:
     if start is None or end is None:
         return False
 
-    # An executor or a tracing proxy also makes both calls on one line, but with the same instruction.
     is_same_frame = start.frame_id == end.frame_id and start.code is end.code
-    return is_same_frame and start.line == end.line and start.instruction < end.instruction
+
+    # An executor or a tracing proxy also makes both calls on one line, but with the same instruction.
+    ends_later = end.instruction > start.instruction
+    return is_same_frame and start.line == end.line and ends_later
 
 
 class Blocks(dict[T, tuple[CallSite | None, object]]):
@@ -78,6 +80,7 @@ class Blocks(dict[T, tuple[CallSite | None, object]]):
         """Remove and return the guard of the block that is being left, or None if no block is open."""
         entries = dict(self).items()
 
+        # A ``with`` statement ends its own block, in whichever thread or task.
         for guard, (entered_at, _) in reversed(entries):
             if _is_one_statement(entered_at, site) and self.pop(guard, None) is not None:
                 return guard
