@@ -106,6 +106,9 @@ def _is_reserved(descriptor: int, reserved_files: int) -> bool:
 
     The system assigns the lowest free number, so all lower ones are in use.
     """
+    if not reserved_files:
+        return False  # in an application's process, `file_limit` may need a free descriptor to import its module
+
     limit = file_limit()
     return descriptor >= limit - min(reserved_files, limit // 2)
 

@@ -24,7 +24,7 @@ def test_the_private_socket_is_not_called_insecure(caplog: pytest.LogCaptureFixt
         assert "insecurely" not in caplog.text
 
 
-def test_accepting_a_connection_does_not_import_resource(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_file_limit_is_not_needed_to_accept_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python cannot import `resource` if the connection has taken the application's last descriptor."""
     with coord.connect("memory://", timeout=PATIENCE) as client:
         monkeypatch.setitem(sys.modules, "resource", None)
