@@ -128,6 +128,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
 
 
+@pytest.fixture
+def gc_paused() -> Iterator[None]:
+    """Pause garbage collection for a test that reaches the recursion limit, where any finalizer would fail."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
 def make_server(kind: str, **options: object) -> ServerProcess:
     """Prepare a server. If this kind is not installed, skip the test, or fail it in CI."""
     if kind == CLUSTER:

@@ -291,6 +291,7 @@ def test_an_outside_edit_does_not_block_a_large_configuration(client: coord.Clie
     assert caplog.text.count("an edit made outside coord") == 2
 
 
+@pytest.mark.usefixtures("gc_paused")
 def test_a_deeply_nested_value_is_invalid_until_it_is_repaired(client: coord.Client) -> None:
     deep = '{"a":' * 600 + "1" + "}" * 600
 

@@ -253,6 +253,7 @@ def test_the_browser_is_opened_without_a_secret_in_its_arguments(monkeypatch, tm
     assert "/hidden/?token=hidden" in page.read_text()
 
 
+@pytest.mark.usefixtures("gc_paused")
 def test_hostile_data_is_escaped_and_breaks_no_page(store):
     """`hostile_data` stores each value wherever the console reads one, and returns the pages that show them.
 

@@ -110,6 +110,7 @@ def test_metadata_is_copied() -> None:
         (INSTANCE.key, b"\xff\xfe"),
     ],
 )
+@pytest.mark.usefixtures("gc_paused")
 def test_invalid_values_are_no_instances(key: bytes, value: bytes) -> None:
     """The first ten cases have a valid value at a malformed key, and the others the reverse. None of them may raise."""
     assert parse_instance(KeyValue(key, value)) is None

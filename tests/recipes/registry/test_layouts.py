@@ -91,6 +91,7 @@ def test_a_value_of_another_version() -> None:
         b"[" * 9999,
     ],
 )
+@pytest.mark.usefixtures("gc_paused")
 def test_invalid_endpoints(value: bytes) -> None:
     """The values are malformed, lack a usable address, or have "Op":1, which in Go means a deletion."""
     assert parsed(value) is None
