@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from types import CodeType
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T")
 
 _TAKEN: Final = object()  # marks a missing entry of `Guards`, whose values can be None
+_GENERATOR_FLAGS: Final = 0x20 | 0x200  # CO_GENERATOR and CO_ASYNC_GENERATOR of `inspect`, which is slow to import
 
 
 class Guards(dict[T, object]):
@@ -38,60 +38,44 @@ class Guards(dict[T, object]):
         return None
 
 
-class CallSite(NamedTuple):
-    """The place from which ``__enter__`` or ``__exit__`` was called."""
+class Blocks(dict[T, tuple[int | None, object]]):
+    """Maps the guards of open blocks to the generator, if any, and the thread or task that entered them, oldest first.
 
-    frame_id: int  # the frame itself would keep the variables of an abandoned generator alive, and with them its lock
-    code: CodeType  # another function's frame may reuse the ID
-    line: int
-    instruction: int
-
-
-def call_site() -> CallSite | None:
-    """Return the call site of the calling method, or None if it was not called from Python code, as with `atexit`."""
-    try:
-        frame = sys._getframe(2)
-    except ValueError:
-        return None
-    return CallSite(id(frame), frame.f_code, frame.f_lineno, frame.f_lasti)
-
-
-def _is_one_statement(start: CallSite | None, end: CallSite | None) -> bool:
-    """Return whether two calls are the ends of one ``with`` statement, which Python attributes to the same line."""
-    if start is None or end is None:
-        return False
-
-    is_same_frame = start.frame_id == end.frame_id and start.code is end.code
-
-    # An executor or a tracing proxy also makes both calls on one line, but with the same instruction.
-    ends_later = end.instruction > start.instruction
-    return is_same_frame and start.line == end.line and ends_later
-
-
-class Blocks(dict[T, tuple[CallSite | None, object]]):
-    """Maps the guards of open blocks to the call site and the thread or task that entered them, oldest first.
-
-    A thread alone does not identify a block: generators take turns in one thread, and move between threads.
+    A thread does not identify a generator's block: generators take turns in one thread, and move between threads.
     """
 
     __slots__ = ()
 
-    def take(self, site: CallSite | None, caller: object) -> T | None:
+    def take(self, generator: int | None, caller: object) -> T | None:
         """Remove and return the guard of the block that is being left, or None if no block is open."""
         entries = dict(self).items()
 
-        # A ``with`` statement ends its own block, in whichever thread or task.
-        for guard, (entered_at, _) in reversed(entries):
-            if _is_one_statement(entered_at, site) and self.pop(guard, None) is not None:
+        # A ``with`` statement ends in the generator in which it began, or outside of one in the same thread or task.
+        for guard, (entered_in, entered_by) in reversed(entries):
+            is_same_block = entered_in == generator and (generator is not None or entered_by == caller)
+            if is_same_block and self.pop(guard, None) is not None:
                 return guard
 
-        # With an `ExitStack` or explicit calls, the two ends have only their thread or task in common.
+        # With an `ExitStack` or explicit calls, only one end of the block may be in a generator.
         for guard, (_, entered_by) in reversed(entries):
             if entered_by == caller and self.pop(guard, None) is not None:
                 return guard
 
-        # The block began in another thread. Take the oldest, because the newest may belong to a successor.
+        # It may also have begun in another thread. Take the oldest then, because the newest may belong to a successor.
         for guard, _ in entries:
             if self.pop(guard, None) is not None:
                 return guard
         return None
+
+
+def calling_generator() -> int | None:
+    """Identify the generator that has called ``__enter__`` or ``__exit__``. Return None for any other caller.
+
+    The result is the ID of its frame. A reference to the frame would keep the variables of an abandoned generator
+    alive, and with them its lock.
+    """
+    try:
+        frame = sys._getframe(2)
+    except ValueError:  # the caller is not Python code, as with `atexit`
+        return None
+    return id(frame) if frame.f_code.co_flags & _GENERATOR_FLAGS else None

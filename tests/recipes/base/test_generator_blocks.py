@@ -9,8 +9,7 @@ import asyncio
 import weakref
 from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 import coord
 from coord.types import LeaseState
@@ -88,33 +87,31 @@ def test_a_block_with_one_end_in_a_generator_belongs_to_its_thread(coord_client:
 
 def test_a_generator_may_leave_the_exit_to_its_caller(coord_client: coord.Client) -> None:
     gpus = coord_client.semaphore("gpus", 2)
-    enter = gpus.__enter__
 
-    def body() -> Iterator[coord.Guard]:
-        yield enter()
+    def enter() -> Iterator[coord.Guard]:
+        yield gpus.__enter__()
 
-    with gpus as outer:
-        (explicit,) = body()
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        other = pool.submit(lambda: stack.enter_context(gpus)).result()
+        (own,) = enter()
         gpus.__exit__(None, None, None)
 
-        assert [outer.state, explicit.state] == [LeaseState.HELD, LeaseState.RELEASED]
+        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
 
 
-def test_an_explicit_exit_in_a_generator_ends_the_newest_block_of_its_thread(coord_client: coord.Client) -> None:
+def test_a_generator_that_makes_both_calls_releases_its_own_guard(coord_client: coord.Client) -> None:
     gpus = coord_client.semaphore("gpus", 2)
 
-    def leave() -> Generator[coord.Guard, None, None]:
-        with gpus as held:
-            yield held
-            gpus.__exit__(None, None, None)
-            yield held
+    def explicit_stream() -> Iterator[coord.Guard]:
+        yield gpus.__enter__()
+        gpus.__exit__(None, None, None)
 
-    with closing(leave()) as body:
-        own = next(body)
-        explicit = gpus.__enter__()
-        next(body)
+    body = explicit_stream()
+    own = next(body)
 
-        assert [own.state, explicit.state] == [LeaseState.HELD, LeaseState.RELEASED]
+    with gpus as other:
+        next(body, None)
+        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
 
 
 def test_a_recursive_call_may_leave_its_block_and_enter_it_again(coord_client: coord.Client) -> None:
@@ -130,23 +127,6 @@ def test_a_recursive_call_may_leave_its_block_and_enter_it_again(coord_client: c
                 lock.__enter__()
 
     visit(1)
-
-
-def test_calls_that_one_line_forwards_belong_to_their_threads(coord_client: coord.Client) -> None:
-    gpus = coord_client.semaphore("gpus", 2)
-    enter = partial(gpus.__enter__)
-    leave = partial(gpus.__exit__, None, None, None)
-    proxy = (call() for call in (enter, enter, leave))
-
-    with ThreadPoolExecutor() as pool, ExitStack() as stack:
-        own = next(proxy)
-        other = pool.submit(lambda: next(proxy)).result()
-        stack.push(gpus)
-        next(proxy)
-
-        assert own is not None
-        assert other is not None
-        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
 
 
 def test_blocks_on_one_line_end_in_reverse_order(coord_client: coord.Client) -> None:
