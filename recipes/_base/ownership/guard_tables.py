@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Final, TypeVar
 
 T = TypeVar("T")
@@ -38,7 +39,7 @@ class Guards(dict[T, object]):
         return None
 
 
-class Blocks(dict[T, tuple[int | None, object]]):
+class Blocks(dict[T, tuple[FrameType | None, object]]):
     """Maps the guards of open blocks to the generator, if any, and the thread or task that entered them, oldest first.
 
     A thread does not identify a generator's block: generators take turns in one thread, and move between threads.
@@ -46,36 +47,35 @@ class Blocks(dict[T, tuple[int | None, object]]):
 
     __slots__ = ()
 
-    def take(self, generator: int | None, caller: object) -> T | None:
+    def take(self, generator: FrameType | None, caller: object) -> T | None:
         """Remove and return the guard of the block that is being left, or None if no block is open."""
         entries = dict(self).items()
 
-        # A ``with`` statement ends in the generator in which it began, or outside of one in the same thread or task.
-        for guard, (entered_in, entered_by) in reversed(entries):
-            is_same_block = entered_in == generator and (generator is not None or entered_by == caller)
-            if is_same_block and self.pop(guard, None) is not None:
-                return guard
+        # A generator ends its own block, in whichever thread or task.
+        if generator is not None:
+            for guard, (entered_in, _) in reversed(entries):
+                if entered_in is generator and self.pop(guard, None) is not None:
+                    return guard
 
-        # With an `ExitStack` or explicit calls, only one end of the block may be in a generator.
+        # Include the blocks of generators: with an `ExitStack` or explicit calls, only one end may be in a generator.
         for guard, (_, entered_by) in reversed(entries):
             if entered_by == caller and self.pop(guard, None) is not None:
                 return guard
 
-        # It may also have begun in another thread. Take the oldest then, because the newest may belong to a successor.
+        # The block began in another thread. Take the oldest, because the newest may belong to a successor.
         for guard, _ in entries:
             if self.pop(guard, None) is not None:
                 return guard
         return None
 
 
-def calling_generator() -> int | None:
-    """Identify the generator that has called ``__enter__`` or ``__exit__``. Return None for any other caller.
+def calling_generator() -> FrameType | None:
+    """Return the frame of the generator that has called ``__enter__`` or ``__exit__``, or None for any other caller.
 
-    The result is the ID of its frame. A reference to the frame would keep the variables of an abandoned generator
-    alive, and with them its lock.
+    The frame's ID would not do: a block can outlast its generator, and the next generator often reuses the ID.
     """
     try:
         frame = sys._getframe(2)
     except ValueError:  # the caller is not Python code, as with `atexit`
         return None
-    return id(frame) if frame.f_code.co_flags & _GENERATOR_FLAGS else None
+    return frame if frame.f_code.co_flags & _GENERATOR_FLAGS else None

@@ -6,6 +6,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import weakref
 from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -58,15 +60,27 @@ async def test_an_async_generator_may_end_in_another_task() -> None:
             await body.aclose()
 
 
-def test_a_context_manager_may_outlast_the_block_that_entered_it(coord_client: coord.Client) -> None:
+def test_a_context_manager_may_end_before_a_newer_block(coord_client: coord.Client) -> None:
     gpus = coord_client.semaphore("gpus", 2)
 
     with ExitStack() as stack:
-        with gpus as outer:
-            inner = stack.enter_context(contextmanager(stream)(gpus))
+        with contextmanager(stream)(gpus) as older:
+            newer = stack.enter_context(gpus)
 
-        assert outer.state is LeaseState.RELEASED
-        assert inner.state is LeaseState.HELD
+        assert [older.state, newer.state] == [LeaseState.RELEASED, LeaseState.HELD]
+
+
+def test_an_exit_outside_a_generator_ends_the_newest_block_of_its_thread(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+
+    def enter() -> coord.Guard:
+        return gpus.__enter__()
+
+    with gpus as older:
+        newer = enter()
+        gpus.__exit__(None, None, None)
+
+        assert [older.state, newer.state] == [LeaseState.HELD, LeaseState.RELEASED]
 
 
 def test_a_block_with_one_end_in_a_generator_belongs_to_its_thread(coord_client: coord.Client) -> None:
@@ -91,12 +105,31 @@ def test_a_generator_may_leave_the_exit_to_its_caller(coord_client: coord.Client
     def enter() -> Iterator[coord.Guard]:
         yield gpus.__enter__()
 
-    with ThreadPoolExecutor() as pool, ExitStack() as stack:
-        other = pool.submit(lambda: stack.enter_context(gpus)).result()
-        (own,) = enter()
+    with gpus as outer:
+        (inner,) = enter()
         gpus.__exit__(None, None, None)
 
-        assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
+        assert [outer.state, inner.state] == [LeaseState.HELD, LeaseState.RELEASED]
+
+
+def test_a_new_generator_does_not_inherit_the_block_of_a_finished_one(coord_client: coord.Client) -> None:
+    gpus = coord_client.semaphore("gpus", 2)
+
+    def step(*, entering: bool) -> Iterator[coord.Guard]:
+        if entering:
+            yield gpus.__enter__()
+        else:
+            gpus.__exit__(None, None, None)
+
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(20):  # the address of a freed frame is reused often, but not always
+            (own,) = step(entering=True)
+            (other,) = pool.submit(lambda: list(step(entering=True))).result()
+
+            list(step(entering=False))
+            assert [own.state, other.state] == [LeaseState.RELEASED, LeaseState.HELD]
+
+            pool.submit(gpus.__exit__, None, None, None).result()
 
 
 def test_a_generator_that_makes_both_calls_releases_its_own_guard(coord_client: coord.Client) -> None:
@@ -129,14 +162,16 @@ def test_a_recursive_call_may_leave_its_block_and_enter_it_again(coord_client: c
     visit(1)
 
 
-def test_blocks_on_one_line_end_in_reverse_order(coord_client: coord.Client) -> None:
+def test_the_blocks_of_one_generator_end_in_reverse_order(coord_client: coord.Client) -> None:
     gpus = coord_client.semaphore("gpus", 2)
-    states: list[LeaseState] = []
 
-    with gpus as outer, ExitStack() as between, gpus as inner:
-        between.callback(lambda: states.extend([outer.state, inner.state]))
+    def states() -> Iterator[LeaseState]:
+        with gpus as outer:
+            with gpus as inner:
+                pass
+            yield from (outer.state, inner.state)
 
-    assert states == [LeaseState.HELD, LeaseState.RELEASED]
+    assert list(states()) == [LeaseState.HELD, LeaseState.RELEASED]
 
 
 def test_an_exit_in_a_thread_without_a_block_ends_the_oldest(coord_client: coord.Client) -> None:
@@ -155,7 +190,7 @@ def test_an_abandoned_generator_frees_its_lock_immediately(coord_client: coord.C
     assert not lock.locked()
 
 
-def test_an_open_block_does_not_keep_the_variables_of_its_generator(coord_client: coord.Client) -> None:
+def test_a_finished_block_does_not_keep_the_variables_of_its_generator(coord_client: coord.Client) -> None:
     lock = coord_client.lock("stock")
 
     def enter() -> Iterator[weakref.ref[set[int]]]:
@@ -163,7 +198,24 @@ def test_an_open_block_does_not_keep_the_variables_of_its_generator(coord_client
         lock.__enter__()
         yield weakref.ref(variable)
 
-    with ExitStack() as stack:
-        (reference,) = enter()
-        stack.push(lock)
-        assert reference() is None
+    (reference,) = enter()
+    lock.__exit__(None, None, None)
+
+    assert reference() is None
+
+
+EXIT_WITH_AN_EMPTY_STACK = """
+import atexit
+import coord
+
+lock = coord.connect("memory://").lock("stock")
+held = lock.__enter__()
+
+atexit.register(lambda: print(held.state.name))
+atexit.register(lock.__exit__, None, None, None)
+"""
+
+
+def test_atexit_may_end_a_block() -> None:
+    output = subprocess.check_output([sys.executable, "-c", EXIT_WITH_AN_EMPTY_STACK], text=True, timeout=60)
+    assert output == "RELEASED\n"
