@@ -6,6 +6,7 @@ starts a thread and returns a function that waits for its result.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 
 import coord
@@ -40,3 +41,32 @@ def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Cl
 
     assert "gave up" in [join() for join in joins]
     until(lambda: not client.lock_graph("shop/").locks, "all locks are released")
+
+
+def test_leader_loops_of_one_process_are_not_a_deadlock(client: coord.Client) -> None:
+    """coord gives their threads the same name, and the second waits for the first."""
+    lead = client.election("boss").leader_only(lambda leader: leader.ended.wait())
+    lead.start()
+    lead.start()
+
+    until(lambda: client.lock_graph("boss").waits(), "the second loop waits")
+    assert client.lock_graph("boss").cycles() == []
+
+
+async def test_a_leader_task_that_waits_for_itself_is_a_deadlock(
+    client: coord.Client, endpoint: str, prefix: bytes
+) -> None:
+    """A loop's function runs in a subtask, which is the same owner as the loop. The other loop merely waits."""
+    async with coord.aio.connect(endpoint, namespace=prefix) as own:
+
+        @own.election("boss").leader_only
+        async def campaign_again(_leader: coord.aio.Leadership) -> None:
+            await own.election("boss").campaign()
+
+        campaign_again.start()
+        campaign_again.start()
+        await asyncio.to_thread(until, lambda: len(client.lock_graph("boss").waits()) == 2, "two campaigns wait")
+        graph = client.lock_graph("boss")
+
+    assert len({wait.waiter.owner.task for wait in graph.waits()}) == 2
+    assert len(graph.cycles()) == 1
