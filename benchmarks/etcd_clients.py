@@ -1,6 +1,7 @@
 """Times one operation of one etcd client: ``python -m benchmarks.etcd_clients CLIENT OPERATION PORT``.
 
 For each line of input, it repeats the operation for that many seconds and prints the mean duration in seconds.
+The operation "cpu" is a get, timed by the CPU time of all threads of this process.
 
 This module runs in each client's own environment, so it imports only the standard library and that client. Each
 client is used as its README or its docstrings show, with one client object for all calls.
@@ -19,7 +20,8 @@ import time
 import uuid
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
 
 HOST = "127.0.0.1"
 KEY = uuid.uuid4().hex  # a process that was killed may still hold its lock
@@ -91,6 +93,29 @@ def etcd3gw_calls(port: int) -> Iterator[Calls]:
     )
 
 
+@contextmanager
+def grpcio_calls(port: int) -> Iterator[Calls]:
+    """The least that a client on top of grpcio must do: one call with a deadline, and no retries or result types."""
+    import grpc
+
+    from coord._wire.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse
+
+    def unsupported() -> NoReturn:
+        raise ValueError("a lock or a watch is more than one call")
+
+    with grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
+        # Generated stubs register their methods too, which makes each call cheaper.
+        method: Any = partial(channel.unary_unary, _registered_method=True)
+        read = method("/etcdserverpb.KV/Range", RangeRequest.SerializeToString, RangeResponse.FromString)
+        write = method("/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString)
+        yield Calls(
+            get=lambda: read(RangeRequest(key=KEY_BYTES), timeout=5),
+            put=lambda: write(PutRequest(key=KEY_BYTES, value=VALUE_BYTES), timeout=5),
+            lock=unsupported,
+            watch=unsupported,
+        )
+
+
 @asynccontextmanager
 async def coord_aio_calls(port: int) -> AsyncIterator[AsyncioCalls]:
     import coord
@@ -141,21 +166,23 @@ async def etcd_client_calls(port: int) -> AsyncIterator[AsyncioCalls]:
         )
 
 
-BLOCKING = {"coord": coord_calls, "python-etcd3": etcd3_calls, "etcd3gw": etcd3gw_calls}
+BARE_GRPCIO = "bare grpcio call"
+BLOCKING = {"coord": coord_calls, BARE_GRPCIO: grpcio_calls, "python-etcd3": etcd3_calls, "etcd3gw": etcd3gw_calls}
 ASYNCIO = {"coord.aio": coord_aio_calls, "aetcd": aetcd_calls, "etcd-client-py": etcd_client_calls}
 
 
 def serve_blocking(name: str, operation: str, port: int) -> None:
     """Run the requested rounds with a blocking client. "watch" is timed from a put until its event arrives."""
     arrivals = queue.SimpleQueue[float]()
+    clock = time.process_time if operation == "cpu" else time.perf_counter
 
     def record_arrivals() -> None:
         for _ in calls.watch():
             arrivals.put(time.perf_counter())
 
     def time_once() -> float:
-        started = time.perf_counter()
-        if operation == "get":
+        started = clock()
+        if operation in ("get", "cpu"):
             calls.get()
         elif operation == "lock":
             with calls.lock():
@@ -163,7 +190,7 @@ def serve_blocking(name: str, operation: str, port: int) -> None:
         else:
             calls.put()
 
-        finished = arrivals.get() if operation == "watch" else time.perf_counter()
+        finished = arrivals.get() if operation == "watch" else clock()
         return finished - started
 
     with BLOCKING[name](port) as calls:
@@ -182,14 +209,15 @@ def serve_blocking(name: str, operation: str, port: int) -> None:
 async def serve_asyncio(name: str, operation: str, port: int) -> None:
     """Like `serve_blocking`, for an asyncio client."""
     arrivals = asyncio.Queue[float]()
+    clock = time.process_time if operation == "cpu" else time.perf_counter
 
     async def record_arrivals() -> None:
         async for _ in calls.watch():
             arrivals.put_nowait(time.perf_counter())
 
     async def time_once() -> float:
-        started = time.perf_counter()
-        if operation == "get":
+        started = clock()
+        if operation in ("get", "cpu"):
             await calls.get()
         elif operation == "lock":
             async with calls.lock():
@@ -197,7 +225,7 @@ async def serve_asyncio(name: str, operation: str, port: int) -> None:
         else:
             await calls.put()
 
-        finished = await arrivals.get() if operation == "watch" else time.perf_counter()
+        finished = await arrivals.get() if operation == "watch" else clock()
         return finished - started
 
     async with ASYNCIO[name](port) as calls, asyncio.TaskGroup() as tasks:

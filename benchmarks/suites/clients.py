@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from importlib import metadata
 from pathlib import Path
 
 from benchmarks import etcd_clients, processes, programs
@@ -15,6 +16,7 @@ from tests.support.servers import ROOT
 
 OPERATIONS = {
     "get": Figure("get", "ms"),
+    "cpu": Figure("client CPU of a get", "ms"),
     "put": Figure("put", "ms"),
     "watch": Figure("put to watcher", "ms"),
     "lock": Figure("lock and unlock", "ms"),
@@ -34,6 +36,7 @@ STALL_SECONDS = 5.0
 
 def measure(run: Run) -> None:
     run.versions["etcd"] = programs.etcd_version()
+    run.versions["grpcio"] = metadata.version("grpcio")
     with ExitStack() as stack:
         pythons = {}
         for name in (*etcd_clients.BLOCKING, *etcd_clients.ASYNCIO):
@@ -65,6 +68,8 @@ def compare(run: Run, pythons: dict[str, str], operation: str, port: str) -> Non
     with ExitStack() as stack:
         subjects = {}
         for name, python in pythons.items():
+            if name == etcd_clients.BARE_GRPCIO and operation in ("watch", "lock"):
+                continue
             command = [python, "-m", etcd_clients.__name__, name, operation, port]
             subjects[name] = stack.enter_context(closing(ClientProcess(command, figure))).measure
         run.compare(figure.label, subjects, rounds=7)
