@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import traceback
+from typing import Any
 
 import pytest
+from pydantic import AnyUrl
 
+import coord
 from coord._client.address import Endpoint, Target, parse
 from coord.errors import UsageError
 
@@ -99,8 +102,28 @@ def test_no_password_in_reprs() -> None:
     assert "secret" not in repr(parse("http://me:secret@a"))
 
 
-@pytest.mark.parametrize("rest", ["hunter2@a,,", "hunter2", "hunter2,x@a", "hunter2/,x@a", "1,[hunter2,x@a"])
-def test_no_password_in_tracebacks(rest: str) -> None:
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://me:hunter2@a,,",
+        "http://me:hunter2",
+        "http://me:hunter2,x@a",
+        "http://me:hunter2/,x@a",
+        "http://me:1,[hunter2,x@a",
+        "http://me:hunter2/x",
+        "http://me:hunter2%40a:1",
+        "http://[me:hunter2",
+        "http://a?password=hunter2",
+        ",http://me:hunter2",
+        "me:hunter2@http://a",
+        "file://me:hunter2@/folder",
+        "memory://me:hunter2@",
+        b"http://me:hunter2@a",
+        ["http://me:hunter2@a", None],
+        AnyUrl("http://me:hunter2@a"),
+    ],
+)
+def test_no_password_in_tracebacks(url: Any) -> None:
     with pytest.raises(UsageError) as caught:
-        parse(f"http://me:{rest}")
+        coord.connect(url)
     assert "hunter2" not in "".join(traceback.format_exception(caught.value))

@@ -334,6 +334,12 @@ def test_a_binary_file_is_refused(tmp_path: Path) -> None:
         from_file(str(path))
 
 
+def test_a_syntax_error_does_not_quote_a_password(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="line 1") as caught:
+        read(tmp_path, "discovery-password: *hunter2")
+    assert "hunter2" not in str(caught.value)
+
+
 def test_a_missing_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot read --config-file"):
         from_file(str(tmp_path / "none"))
