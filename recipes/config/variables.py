@@ -1,0 +1,81 @@
+"""Finds the field that an environment variable sets: with the prefix ``APP_``, ``APP_DB__HOST`` sets ``db/host``."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from coord.recipes._base.names import check_text
+from coord.recipes.config.schema import Record, as_record, find_field, is_path_segment, parent_paths
+
+_Keys = Mapping[tuple[str, str], set[str]]
+"""The spellings of each key, by the path of its parent and its name in lower case."""
+
+
+def read_variables(prefix: str, schema: Record, layers: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the values of the variables that start with `prefix`, by path.
+
+    `layers` are the values of the defaults and the file, by path.
+
+    Raises:
+        UsageError: If the prefix is empty.
+    """
+    check_text(prefix, "env_prefix")
+    keys = _keys_of(layers)
+
+    texts: dict[str, str] = {}
+    for name, text in os.environ.items():
+        words = name.removeprefix(prefix).split("__")
+        if name.startswith(prefix) and all(words):  # a name such as APP_DB__ has an empty word
+            texts[_path_of(words, schema, keys)] = text
+    return texts
+
+
+def _path_of(words: list[str], schema: Record, keys: _Keys) -> str:
+    """Return the path that the words of a variable's name refer to. A declared field comes before any other key."""
+    names: list[str] = []
+    for word in words:
+        parent = "/".join(names)
+        spellings = keys.get((parent, word.lower()), set())
+        names.append(_declared_name(word, parent, schema) or _key_name(word, spellings))
+    return "/".join(names)
+
+
+def _declared_name(word: str, parent: str, schema: Record) -> str | None:
+    """Return the model's field that a word names in any case, or None if there is none."""
+    node = find_field(schema, parent) if parent else schema
+    if not isinstance(node, Record) or node.like is not None:  # without a model, the fields are keys of the defaults
+        return None
+
+    return next((name for name in node.fields if name.lower() == word.lower()), None)
+
+
+def _key_name(word: str, spellings: set[str]) -> str:
+    """Return the key that a word names: the only one that matches, or else the one in lower case, or the exact one."""
+    if len(spellings) == 1:
+        return next(iter(spellings))
+    if word in spellings and word.lower() not in spellings:
+        return word
+    return word.lower()
+
+
+def _keys_of(layers: Iterable[Mapping[str, Any]]) -> _Keys:
+    keys: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    for values in layers:
+        for path in _all_paths(values):
+            parent, _, name = path.rpartition("/")
+            keys[parent, name.lower()].add(name)
+    return keys
+
+
+def _all_paths(values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the paths of the values, of the records above them, and of the entries within them."""
+    for path, value in values.items():
+        yield path
+        yield from parent_paths(path)
+
+        # Not an f-string, which would give the name of an enum's member instead of its value.
+        entries = as_record(value) or {}
+        yield from _all_paths({path + "/" + name: entry for name, entry in entries.items() if is_path_segment(name)})

@@ -1,0 +1,52 @@
+"""Which key an environment variable overrides."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pydantic
+import pytest
+
+from tests.recipes.config.stepped import Client, config
+from tests.support.direct_backend import Sandbox as Server
+
+
+@pytest.mark.parametrize("source", ["file", "defaults"])
+@pytest.mark.parametrize(
+    ("values", "name", "expected"),
+    [
+        pytest.param({"DEBUG": 1}, "DEBUG", {"DEBUG": 9}, id="capitals"),
+        pytest.param({"Db": {"maxSize": 1}}, "DB__MAXSIZE", {"Db": {"maxSize": 9}}, id="the only key in any case"),
+        pytest.param({"MB": 1, "mb": 2}, "MB", {"MB": 1, "mb": 9}, id="lower case before the exact key"),
+        pytest.param({"MB": 1, "Mb": 2}, "Mb", {"MB": 1, "Mb": 9}, id="the exact key"),
+        pytest.param({"mB": 1, "Mb": 2}, "MB", {"mB": 1, "Mb": 2, "mb": 9}, id="ambiguous"),
+        pytest.param({"a": {"KEY": 1}}, "KEY", {"a": {"KEY": 1}, "key": 9}, id="a key of another section"),
+        pytest.param({"m": {"A/B": 1}}, "M__A", {"m": {"A/B": 1, "a": 9}}, id="a key with a slash"),
+    ],
+)
+def test_a_variable_matches_a_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, source: str, values: Any, name: str, expected: Any
+) -> None:
+    file = tmp_path / "app.json"
+    file.write_text(json.dumps(values))
+    options: dict[str, Any] = {"file": file} if source == "file" else {"defaults": values}
+    monkeypatch.setenv(f"APP_{name}", "9")
+
+    with config(Client(Server(), number=1), dict, env_prefix="APP_", **options) as opened:
+        assert opened.current == expected
+
+
+class Limits(pydantic.BaseModel):
+    tenants: dict[str, int]
+
+
+def test_a_variable_matches_an_entry_of_a_declared_map(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "app.yaml"
+    file.write_text("tenants: {Acme: 1, Initech: 2}")
+    monkeypatch.setenv("APP_TENANTS__ACME", "9")
+
+    with config(Client(Server(), number=1), Limits, file=file, env_prefix="APP_") as opened:
+        assert opened.current.tenants == {"Acme": 9, "Initech": 2}
+        assert opened.origin("tenants/Acme") == "environment"
