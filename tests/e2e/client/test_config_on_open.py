@@ -1,0 +1,113 @@
+"""Web servers whose configuration changes during a slow first call of `on_change`.
+
+The first call lasts until the test creates the file "proceed". Each worker keeps writing the level that it has applied
+to a file of its own. No worker reads `current`, which would subscribe it even without `after_fork`.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import coord
+from coord.testing.server import FaultyServer
+from tests.e2e.integrations.web import workers, write
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = [pytest.mark.process, pytest.mark.linux, pytest.mark.timeout(120)]
+
+LEVEL = """
+import os
+import threading
+import time
+from pathlib import Path
+
+HERE = Path(__file__).parent
+applied = None
+
+
+def apply(change):
+    global applied
+    if change.old is None:
+        (HERE / f"loading-{os.getpid()}").touch()
+        while not (HERE / "proceed").exists():
+            time.sleep(0.05)
+    applied = change.new["level"]
+
+
+def publish():
+    def loop():
+        while True:
+            (HERE / f"worker-{os.getpid()}").write_text(applied)
+            time.sleep(0.1)
+
+    threading.Thread(target=loop, daemon=True).start()
+"""
+
+WSGI = """
+import coord
+import level
+
+config = coord.config("/app/", on_change=level.apply, call_on_open=True, timeout=60).open()
+
+
+def app(environ, start_response):
+    raise NotImplementedError
+"""
+
+GUNICORN_HOOK = """
+def post_worker_init(worker):
+    import level
+    from wsgi import config
+
+    config.after_fork()
+    level.publish()
+"""
+
+ASGI = """
+import asyncio
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI
+
+import coord
+import level
+
+
+async def apply(change):
+    await asyncio.to_thread(level.apply, change)
+
+
+@asynccontextmanager
+async def lifespan(app):
+    async with coord.aio.config("/app/", on_change=apply, call_on_open=True, timeout=60):
+        level.publish()
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+"""
+
+GUNICORN = "gunicorn --preload --workers=2 --bind=127.0.0.1:0 --chdir={0} --config={0}/hook.py wsgi:app"
+UVICORN = "uvicorn --workers=2 --host=127.0.0.1 --port=0 --app-dir={0} asgi:app"
+
+
+@pytest.mark.parametrize(("command", "first_calls"), [(GUNICORN, 1), (UVICORN, 2)], ids=["gunicorn", "fastapi"])
+def test_every_worker_ends_with_the_newest_value(
+    coord_server: FaultyServer, coord_client: coord.Client, tmp_path: Path, command: str, first_calls: int
+) -> None:
+    def levels() -> list[str]:
+        return [file.read_text() for file in tmp_path.glob("worker-*")]
+
+    write(tmp_path, {"level.py": LEVEL, "wsgi.py": WSGI, "hook.py": GUNICORN_HOOK, "asgi.py": ASGI})
+    config = coord_client.config("/app/")
+    config.update({"level": "old"}, timeout=PATIENCE)
+
+    with workers(*command.format(tmp_path).split(), environment={"COORD_ENDPOINTS": coord_server.url}):
+        until(lambda: len(list(tmp_path.glob("loading-*"))) == first_calls, "the first calls have begun", 60)
+        config.update({"level": "new"}, timeout=PATIENCE)
+        (tmp_path / "proceed").touch()
+
+        until(lambda: levels() == ["new", "new"], "both workers have applied the change")
+        assert len(list(tmp_path.glob("loading-*"))) == first_calls
