@@ -19,7 +19,7 @@ from coord._wire.mvcc_pb2 import Event
 from coord._wire.statuses import FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from coord.errors import OutcomeUnknown
 from coord.server.mvcc.store import Changes
-from coord.server.state import txn
+from coord.server.state import ranges, txn
 from tests.server.state.machine import Machine, op_delete, op_put, op_range, op_txn, refusal
 
 
@@ -135,6 +135,23 @@ def test_deleting_a_key_equals_deleting_a_range_that_holds_only_that_key() -> No
         return [*seen, machine.hash_kv().hash, machine.sm.writer.deletes, machine.backend._maps]
 
     assert observe(as_range=False) == observe(as_range=True)
+
+
+@pytest.mark.parametrize("newest", range(7))
+def test_a_range_is_older_than_a_revision_only_if_its_newest_key_is(machine, monkeypatch, newest):
+    """The newest key takes each position in three slices."""
+
+    def is_older_than(revision: int) -> bool:
+        compare = pb.Compare(key=b"k", range_end=b"l", target=pb.Compare.MOD, result=pb.Compare.LESS)
+        compare.mod_revision = revision
+        return machine.txn(compare=[compare]).succeeded
+
+    monkeypatch.setattr(ranges, "SLICE", 3)
+    machine.txn([op_put(b"k%d" % number) for number in range(7)])  # revision 2
+    machine.put(b"k%d" % newest)  # revision 3
+
+    assert not is_older_than(3)
+    assert is_older_than(4)
 
 
 def test_previous_values_include_earlier_operations(machine):
