@@ -68,6 +68,8 @@ class Document:
 def next_document(last: Document | None, texts: Texts, sources: Sources) -> Document | None:
     """Return the document for these raw values, or None if one of the values cannot be shared between instances.
 
+    The document refers to `texts`, which must not be modified afterwards.
+
     Raises:
         ConfigInvalid: If a raw value is not valid for its field, or conflicts with another.
     """
@@ -113,7 +115,7 @@ def _replaced(
     tree = last.tree
     for path, value in values.items():
         tree = _with_value(tree, path, value)
-    return replace(last, texts=dict(texts), decoded=decoded, tree=tree)
+    return replace(last, texts=texts, decoded=decoded, tree=tree)
 
 
 def _merged(texts: Texts, decoded: _Decoded, sources: Sources) -> Document | None:
@@ -126,7 +128,7 @@ def _merged(texts: Texts, decoded: _Decoded, sources: Sources) -> Document | Non
     tree = nest(values)
     if sources.model is dict:
         tree = freeze(tree)
-    return Document(texts=dict(texts), decoded=decoded, tree=tree, origins=origins, enclosing=enclosing_paths(values))
+    return Document(texts=texts, decoded=decoded, tree=tree, origins=origins, enclosing=enclosing_paths(values))
 
 
 def _values_of(decoded: _Decoded, keys: Sequence[str]) -> dict[str, Any]:

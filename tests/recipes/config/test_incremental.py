@@ -9,6 +9,7 @@ import heapq
 import json
 import random
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -85,11 +86,21 @@ def write(client: Client, texts: dict[str, str | None]) -> None:
     run_blocking(client.txn(Txn(then=tuple(ops)), deadline=None))
 
 
-def random_change(rng: random.Random) -> dict[str, str | None]:
-    change: dict[str, str | None] = {}
-    for path in rng.sample(list(TEXTS), rng.choice((1, 1, 1, 3))):
-        change[path] = rng.choices([rng.choice(TEXTS[path]), None, "{"], weights=(70, 28, 2))[0]
-    return change
+def random_changes(rng: random.Random) -> Iterator[dict[str, str | None]]:
+    """Yield changes in rounds. Each round uses half of the paths, so that a key is not always hidden by others."""
+    for _ in range(8):
+        paths = rng.sample(list(TEXTS), len(TEXTS) // 2)
+        yield {path: None for path in TEXTS if path not in paths}
+
+        for _ in range(25):
+            changed = rng.sample(paths, rng.choice((1, 1, 1, 3)))
+            yield {path: random_text(rng, path) for path in changed}
+
+
+def random_text(rng: random.Random, path: str) -> str | None:
+    """Return a text that fits the path, None to delete it, or rarely a text that does not fit."""
+    [text] = rng.choices([rng.choice(TEXTS[path]), None, "{"], weights=(78, 20, 2))
+    return text
 
 
 def observe(opened: Any) -> tuple[str, ...]:
@@ -126,8 +137,7 @@ def test_a_long_lived_configuration_equals_a_new_one(tmp_path: Path, *, model: A
 
     snapshots = []
     with config(client, model, **options) as subscriber:
-        for step in range(150):
-            change = random_change(rng)
+        for step, change in enumerate(random_changes(rng)):
             write(client, change)
             catch_up(subscriber)
 
