@@ -42,9 +42,8 @@ class Batcher:
                 self.limit = len(batch) // 2  # try the same transactions in smaller batches
                 continue
 
-            # A nested result has no revision of its own. The result of the shared write, if any, comes last.
-            nested = cast("Sequence[TxnResult]", response.results[: len(batch)])
-            results += [TxnResult(response.header, result.succeeded, result.results) for result in nested]
+            # The result of the shared write, if any, comes last.
+            results += cast("Sequence[TxnResult]", response.results[: len(batch)])
         return results
 
     def _combine(self, batch: Sequence[Txn]) -> Txn:

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import pytest
 
-from coord.ops import Delete, Get, Op, Put, Txn, missing
+import coord
+from coord.ops import Compare, Delete, Get, Op, Put, Txn, exists, missing
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from tests.support.direct_backend import Sandbox
+from tests.support.waiting import PATIENCE
 
 
 @pytest.mark.parametrize(
@@ -41,3 +43,16 @@ def test_the_last_check_of_several_locks_has_a_linearizable_read() -> None:
 
         assert last_check.compares == held.proof
         assert [read.serializable for read in last_check.otherwise] == [False]
+
+
+@pytest.mark.parametrize("condition", [missing("other"), exists("other")])
+def test_a_conditional_result_has_the_header_of_the_response(condition: Compare, endpoint: str, prefix: bytes) -> None:
+    """Servers leave the header of a nested transaction empty, and a condition makes the caller's a nested one."""
+    with coord.connect(endpoint, namespace=prefix, timeout=PATIENCE) as client, client.lock("stock", ttl=60) as held:
+        write = Txn(then=(Put(b"apples", b"12"),))
+        result = held.txn().when(condition).then(write).otherwise(write).commit()
+        stored = client.range("apples")
+
+    assert result.header.revision == stored.items[0].mod_revision
+    assert result.header.cluster_id == stored.header.cluster_id
+    assert result.results[0].header == result.header
