@@ -117,11 +117,14 @@ def test_some_refusals_prove_an_earlier_attempt(call: calls.Call[None], refusal:
     for final in (
         refusal("gone", attempts=1, unanswered=0),
         refusal("gone", attempts=2, unanswered=0),  # the first attempt was never sent
-        RequestRefused("other", unanswered=1),
     ):
         with pytest.raises(RequestRefused) as caught:
             call.raise_unless_done(final)
         assert caught.value is final
+
+    # Any other refusal says nothing about the earlier attempt.
+    with pytest.raises(OutcomeUnknown, match="other"):
+        call.raise_unless_done(RequestRefused("other", unanswered=1))
 
     # For a put, the same refusal proves nothing.
     with pytest.raises(refusal):

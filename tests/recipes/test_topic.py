@@ -224,7 +224,7 @@ def test_publish_succeeds_if_trimming_fails(sandbox: Sandbox, client: Any, caplo
     client._begin = begin
     topic.publish("x")
 
-    assert "not trimmed in time" in caplog.text
+    assert "was not trimmed" in caplog.text
     assert stored(sandbox) == 3
 
 

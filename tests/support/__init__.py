@@ -35,6 +35,7 @@ Faults::
     cluster_runs         the pytest plugin that runs the recipes' conformance tests on that cluster
     faulty_files         files whose calls fail, or that lose unsynced data
     relay                a gRPC relay that withholds requests and reports a change of leader
+    refusals             refuses the requests of a client's recipes, while its leases and watches keep working
     shortages            makes the process run out of threads or file descriptors
 
 Certificates::
