@@ -1,12 +1,17 @@
-"""`coord defrag` in a cluster with a learner."""
+"""`coord defrag` in a cluster with a learner, and on etcd, whose leader renews no lease while it is defragmented."""
 
 from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
 
 import pytest
 
 import coord
+from coord.errors import Unavailable
 from tests.support.cli import run_cli
-from tests.support.servers import ServerProcess, running_cluster
+from tests.support.servers import ServerProcess, leader_of, running_cluster
 from tests.support.waiting import PATIENCE, retry_until_accepted, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
@@ -34,3 +39,62 @@ def test_a_learner_is_reported_and_the_next_member_is_defragmented(capsys: pytes
     assert code == 1
     assert f"{learner.target}: a learner cannot be defragmented" in errors
     assert f"defragmented {voter.target}" in output
+
+
+@pytest.fixture(scope="module")
+def etcd() -> Iterator[list[ServerProcess]]:
+    # With the long timeout, a loaded machine causes no election.
+    with running_cluster("etcd37", flags=["--election-timeout=5000"]) as members:
+        yield members
+
+
+def leader_first(members: list[ServerProcess]) -> list[str]:
+    leader = leader_of(members)
+    return [leader.target, *(member.target for member in members if member is not leader)]
+
+
+def defrag(capsys: pytest.CaptureFixture[str], targets: list[str]) -> tuple[int, list[str], str]:
+    """Return the exit code, the steps in their order, and the errors. A step is a member's address, or "moved"."""
+    code, output, errors = run_cli(capsys, f"--endpoints={','.join(targets)}", "--command-timeout=30s", "defrag")
+    return code, re.findall(r"127[\d.]+:\d+|moved", output), errors
+
+
+def count_members_as(speed: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.cli.maintenance._HARMLESS_SECONDS", {"slow": 0, "quick": math.inf}[speed])
+
+
+@pytest.mark.slow
+@pytest.mark.real_etcd
+class TestOnEtcd:
+    def test_a_quick_leader_comes_last_and_stays(self, etcd, capsys, monkeypatch) -> None:
+        count_members_as("quick", monkeypatch)
+        leader, *followers = leader_first(etcd)
+
+        assert defrag(capsys, [leader, *followers]) == (0, [*followers, leader], "")
+        assert leader_of(etcd).target == leader
+
+    def test_a_slow_leader_hands_over_once_to_a_finished_member(self, etcd, capsys, monkeypatch) -> None:
+        count_members_as("slow", monkeypatch)
+        leader, *followers = leader_first(etcd)
+
+        assert defrag(capsys, [leader, *followers]) == (0, [*followers, "moved", leader], "")
+        until(lambda: leader_of(etcd).target == followers[0], "the first follower leads")
+
+    def test_a_leader_that_is_named_alone_does_not_hand_over(self, etcd, capsys, monkeypatch) -> None:
+        count_members_as("slow", monkeypatch)
+        leader, *_ = leader_first(etcd)
+
+        assert defrag(capsys, [leader]) == (0, [leader], "")
+
+    def test_a_leader_that_cannot_hand_over_is_skipped(self, etcd, capsys, monkeypatch) -> None:
+        def fail(*_: object) -> None:
+            raise Unavailable("its advertised URL is unreachable")
+
+        count_members_as("slow", monkeypatch)
+        monkeypatch.setattr("coord._client._blocking.maintenance.Maintenance.move_leader", fail)
+        leader, *followers = leader_first(etcd)
+
+        code, steps, errors = defrag(capsys, [leader, *followers])
+        assert code == 1
+        assert steps == followers
+        assert "skipped the leader, which could not hand over: its advertised URL is unreachable" in errors
