@@ -32,6 +32,7 @@ from tests.support.waiting import PATIENCE, until
 pytestmark = pytest.mark.process
 
 ALERTS = ROOT / "deploy" / "alerts.yaml"
+SNAPSHOT_LABELS = 'grpc_code="OK",grpc_method="Snapshot"'
 
 
 @pytest.fixture(scope="module")
@@ -158,6 +159,50 @@ def test_the_alerts_for_etcd_fire_only_for_a_full_etcd(kind: str, alerts: list[s
     file = tmp_path / "tests.yaml"
     file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", file], check=True, timeout=60)
+
+
+def backup_test(values: str, *, fires: bool, bundled: bool = False) -> dict[str, Any]:
+    """Return a test for promtool: whether the alert for backups fires after five hours with this count of snapshots."""
+    labels = 'job="coord",instance="a"'
+    series = [{"series": f"grpc_server_handled_total{{{labels},{SNAPSHOT_LABELS}}}", "values": values}]
+    if bundled:
+        series.append({"series": f"coord_disk_full{{{labels}}}", "values": "0x300"})
+
+    query = {
+        "expr": 'count(ALERTS{alertname="CoordEtcdBackupOverdue", alertstate="firing"})',
+        "eval_time": "5h",
+        "exp_samples": [{"labels": "{}", "value": 1}] if fires else [],
+    }
+    return {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
+
+
+def test_the_alert_for_backups_of_etcd_fires_after_three_hours(tmp_path: Path) -> None:
+    """A value such as "1x59" is the count for 60 minutes, and "_x5" means that the member is down for five."""
+    require_promtool()
+    tests = [
+        backup_test("0x300", fires=True),  # the timer was never installed
+        backup_test("0x109 1x190", fires=True),
+        backup_test("0x129 1x170", fires=False),
+        backup_test("0x59 1x59 2x59 3x59 4x60", fires=False),
+        backup_test("7x59 8x59 9x29 _x5 0x24 1x59 2x60", fires=False),  # a restart resets the count
+        backup_test("0x300", fires=False, bundled=True),
+    ]
+
+    file = tmp_path / "tests.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", file], check=True, timeout=60)
+
+
+@pytest.mark.real_etcd
+def test_etcd_counts_snapshots_from_its_start(tmp_path: Path) -> None:
+    """Otherwise the alert for backups would not fire before the first one."""
+    counter = rf"^grpc_server_handled_total{{{SNAPSHOT_LABELS},.*}} (\d+)$"
+    with make_server("etcd37") as server:
+        assert re.findall(counter, metrics_page(server.start()), re.M) == ["0"]
+
+        with coord.connect(server.endpoint, timeout=PATIENCE) as client:
+            client.maintenance.snapshot(tmp_path / "backup.db")
+        until(lambda: re.findall(counter, metrics_page(server), re.M) == ["1"], "the snapshot is counted")
 
 
 def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: list[ServerProcess]) -> None:
