@@ -19,6 +19,7 @@ import coord
 from coord.errors import RequestRefused
 from tests.e2e.server.etcd_site import ADDRESSES, PATIENCE, Site, guide
 from tests.e2e.support.endpoints import using_the_first_endpoint
+from tests.e2e.support.guides import code_blocks
 from tests.support.waiting import retry_until_response, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
@@ -26,6 +27,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pyte
 INIT = guide("1. Create the keys and the configuration")
 RETIRE = guide("2. Retire the old server, and save its data")
 ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
+SAVE_SURVIVOR, COPY_DATABASE, COMPARE, PREPARE_SURVIVOR, *_ = code_blocks("move-to-etcd.md", "Survive a lost majority")
 
 
 @pytest.fixture
@@ -100,9 +102,9 @@ def errors(client: coord.Client) -> list[str]:
     return [finding.message for finding in client.doctor(timeout=PATIENCE) if finding.severity == "error"]
 
 
-def restore(site: Site, names: str, *, compose: bool = False) -> None:
-    """Follow steps 3 to 6."""
-    commands = site.prepare_restore()
+def restore(site: Site, names: str, *, compose: bool = False, prepare: str = "") -> None:
+    """Follow steps 3 to 6. `prepare` replaces the command of step 3."""
+    commands = site.prepare_restore(prepare)
     site.install(names)
     for name in names:
         site.run(commands[name])
@@ -141,6 +143,9 @@ def replace_the_leader(site: Site) -> str:
     adding.wait_for("waiting until it has caught up", PATIENCE)
     assert "finish with: coord member promote" in adding.text
     check_promotion_through_a_follower(site, survivors)
+
+    with site.connect("root", survivors) as root:
+        assert any("coord member promote" in finding.advice for finding in root.doctor(timeout=PATIENCE))
 
     site.install("d")
     site.start("d")
@@ -206,6 +211,62 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
         assert state(shop) == before
         with shop.queue("mail").take(timeout=PATIENCE) as job:
             assert job.text == "waiting"
+
+
+def check_the_advice_of_a_survivor(site: Site, name: str) -> None:
+    with site.connect("root", name) as root:
+        until(lambda: not root.status().leader, "the survivor has lost its leader", PATIENCE)
+
+    folder = "prod/root"
+    tls = f"--cacert {folder}/ca.crt --cert {folder}/tls.crt --key {folder}/tls.key"
+    advice = site.attempt(f"coord --endpoints https://{ADDRESSES[name]} {tls} status").stderr
+    assert "snapshot save --stale survivor.db" in advice
+    assert "coord recover" not in advice
+
+
+@pytest.mark.parametrize("survivor", ["running", "stopped"])
+def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site, survivor: str) -> None:
+    """The members b and c are lost after a backup and further writes. b's host is rebuilt, and d replaces c."""
+    site.run(INIT)
+    site.install("abc")
+    site.start("abc")
+    site.run(ADD_USER)
+
+    site.run(guide("8. Schedule backups"))
+    _daily, hourly = site.back_up()
+    shutil.copy(hourly, site.home / "backup.db")
+
+    tokens = take_turns(site, "abc")
+    written = {f"orders/{number}": "paid" for number in range(20)}
+    with site.connect("shop", "a") as shop:  # a member responds once it has applied the write
+        for key, value in written.items():
+            shop.put(key, value)
+
+    site.kill("bc")
+    check_the_advice_of_a_survivor(site, "a")
+    if survivor == "running":
+        site.run(f"{SAVE_SURVIVOR.strip()} --command-timeout=10")  # each lost member takes this long
+        site.stop("a")
+    else:
+        site.stop("a")
+        site.run(COPY_DATABASE, "a")
+
+    backup_revision, survivor_revision = map(int, re.findall(r"^[0-9a-f]+ +(\d+) ", site.run(COMPARE), re.M))
+    assert survivor_revision >= backup_revision + len(written)
+
+    for name in "ab":
+        site.run(guide("Restore a backup"), name)
+    remove, add = guide("Replace a member").splitlines()
+    site.run(f"{remove} --command-timeout=1 --yes")
+    site.run(add)
+    restore(site, "abd", prepare=PREPARE_SURVIVOR)
+    site.run(ADD_USER)
+    site.run(DOCTOR)
+
+    with site.connect("shop") as shop:
+        assert {item.key.decode(): item.text for item in shop.range("orders/", prefix=True).items} == written
+    tokens += take_turns(site, "abd")
+    assert tokens == sorted(set(tokens))
 
 
 def test_the_rehearsal_runs_on_a_copy(site: Site, old: coord.Client) -> None:
