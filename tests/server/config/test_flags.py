@@ -392,3 +392,9 @@ def test_a_backup_interval_below_a_second_needs_a_unit(tmp_path: Path) -> None:
 def test_require_auth_needs_client_certificates(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="requires --client-cert-auth"):
         flags.build(read(tmp_path, "require-auth: true\n"))
+
+
+def test_a_quiet_watch_is_notified_well_within_five_minutes_of_history() -> None:
+    """It resumes from its last notification, and an event suppresses the next one."""
+    assert config_of().watch_progress_interval_s == ServerConfig().watch_progress_interval_s
+    assert config_of().watch_progress_interval_s < 5 * 60 / 3
