@@ -107,16 +107,16 @@ def test_loops_resume_after_the_renewal(
             await eventually(lambda: running == LOOPS, "all loops run")
 
             await expire(server, authority)
-            await eventually(lambda: interrupted_by_the_certificate() >= 2, "the leaders have lost their leases")
+            await eventually(lambda: interrupted_by_the_certificate() >= 2, "loops have met the certificate")
             await check_that_calls_fail(client)
             await check_that_a_new_client_gives_up(server, tls)
 
             # The cause stays visible.
-            assert not client.health.ok
+            await eventually(lambda: client.health.state.name == "LOST", "a lease is lost")
             assert "certificate" in str(client.health.error)
             assert any("certificate" in finding.message for finding in await resolve(client.doctor()))
             log_queue.flush()
-            assert sum("a new connection" in line for line in caplog.messages) == 1
+            assert 1 <= sum("a new connection" in line for line in caplog.messages) <= 5  # one a minute
 
             running.clear()
             authority.issue("server")

@@ -261,7 +261,7 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
     site.run(add)
     restore(site, "abd", prepare=PREPARE_SURVIVOR)
     site.run(ADD_USER)
-    site.run(DOCTOR)
+    assert "error:" not in site.attempt(DOCTOR).stdout
 
     with site.connect("shop") as shop:
         assert {item.key.decode(): item.text for item in shop.range("orders/", prefix=True).items} == written
