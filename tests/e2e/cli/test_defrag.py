@@ -10,6 +10,7 @@ import pytest
 
 import coord
 from coord.errors import Unavailable
+from tests.conftest import make_server
 from tests.support.cli import run_cli
 from tests.support.servers import ServerProcess, leader_of, running_cluster
 from tests.support.waiting import PATIENCE, retry_until_accepted, until
@@ -43,6 +44,8 @@ def test_a_learner_is_reported_and_the_next_member_is_defragmented(capsys: pytes
 
 @pytest.fixture(scope="module")
 def etcd() -> Iterator[list[ServerProcess]]:
+    make_server("etcd37").close()  # skips the tests if etcd is missing
+
     # With the long timeout, a loaded machine causes no election.
     with running_cluster("etcd37", flags=["--election-timeout=5000"]) as members:
         yield members

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import coord
+from tests.conftest import make_server
 from tests.support.cli import run_cli
-from tests.support.servers import running
 from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(120)]
@@ -26,7 +26,9 @@ SAME_IDENTITY = [
 
 def test_the_newest_survivor_is_saved(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = str(tmp_path / "survivor.db")
-    with running("etcd37", flags=SAME_IDENTITY) as behind, running("etcd37", flags=SAME_IDENTITY) as ahead:
+    with make_server("etcd37", flags=SAME_IDENTITY) as behind, make_server("etcd37", flags=SAME_IDENTITY) as ahead:
+        behind.start()
+        ahead.start()
         with coord.connect(ahead.endpoint, timeout=PATIENCE) as client:
             newest = client.put("key", "value").revision
 
