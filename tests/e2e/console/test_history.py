@@ -301,6 +301,17 @@ def test_successive_holders_never_overlap(steps: tuple[float | None, ...], over_
         assert all(0 <= a.x <= round(a.x + a.width, 2) <= b.x <= 100 for a, b in pairwise(bars))
 
 
+@pytest.mark.parametrize(("width", "over_time"), [(5, True), (60, False)])
+def test_only_narrow_bounds_are_drawn_over_time(width: float, over_time: bool):
+    acquired = HistoryEvent(1, kind="lock", name="a", action="acquired", message="", time=1e9, clock="observer")
+    released = acquired._replace(revision=2, action="released", time=None, clock="", earliest=1e9, latest=1e9 + width)
+    tenure = Tenure("lock", "a", who="web-1", fence=1, requested=acquired, acquired=acquired, ended=released)
+
+    drawn = timeline.lay_out([tenure], since=None, until=None)
+    assert drawn is not None
+    assert drawn.over_time == over_time
+
+
 def test_a_time_of_day_is_its_latest_occurrence():
     """The text 3:12 means the last time that it was 03:12. A day has 25 hours when the clocks go back."""
     parsed = times.parse_time("3:12")

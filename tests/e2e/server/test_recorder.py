@@ -10,6 +10,7 @@ import json
 import random
 import secrets
 import signal
+import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -36,6 +37,7 @@ from tests.e2e.server.recordings import (
 )
 from tests.e2e.support import subprocesses
 from tests.e2e.support.subprocesses import Subprocess
+from tests.support import golang
 from tests.support.servers import ETCD, ServerProcess
 from tests.support.waiting import in_thread, until
 
@@ -181,16 +183,16 @@ def test_the_eight_questions_are_answered_after_a_compaction(site: Site) -> None
 
 def work_at_random(client: coord.Client, choose: random.Random, steps: int, held: list[ExitStack]) -> None:
     """Acquire and release recipes. `held` has those that are not released yet."""
+    recipes: list[Callable[[str], Any]] = [
+        lambda name: client.lock(name, ttl=60),
+        lambda name: client.semaphore(name, 2, ttl=60),
+        lambda name: client.election(name, ttl=60).lead("value"),
+        lambda name: client.register("api", "127.0.0.1:1", id=name, ttl=60),
+    ]
     for _ in range(steps):
         name = f"name-{choose.randrange(10**9)}"
-        recipes: list[Callable[[], Any]] = [
-            lambda name=name: client.lock(name, ttl=60),
-            lambda name=name: client.semaphore(name, 2, ttl=60),
-            lambda name=name: client.election(name, ttl=60).lead("value"),
-            lambda name=name: client.register("api", "127.0.0.1:1", id=name, ttl=60),
-        ]
         held.append(ExitStack())
-        held[-1].enter_context(choose.choice(recipes)())
+        held[-1].enter_context(choose.choice(recipes)(name))
 
         take_turn(client, "hot")
         client.put("data", name)
@@ -235,6 +237,9 @@ def test_a_recording_equals_a_replay_wherever_the_store_is_compacted(
             assert history.begins == "recording"
             assert facts(history, last) == facts(replay.select(name=name), last), f"compacted at {seam}"
 
+    for stack in held:
+        stack.close()
+
 
 def test_a_paused_recorder_invents_no_time(client: coord.Client, start_recorder: StartRecorder) -> None:
     recorder = start_recorder()
@@ -277,6 +282,32 @@ def test_a_compaction_without_a_recorder_leaves_a_dated_gap(
         history = client.history("long")
         assert actions(history) == ["requested", "acquired", "gap", "holding"]
         assert history.events[-1].fence == held.fence
+
+
+def test_a_recorder_continues_after_a_restore(
+    etcd: ServerProcess, client: coord.Client, start_recorder: StartRecorder
+) -> None:
+    start_recorder()
+    saved = take_turn(client, "invoices")
+    wait_until_recorded(client)
+    client.maintenance.snapshot(etcd.home / "backup.db")
+    take_turn(client, "invoices")
+    client.close()
+
+    etcd.kill()
+    etcd.lose_data()
+    identity = ("--name=default", f"--initial-cluster=default={etcd.peer_url}", f"--data-dir={etcd.data_dir}")
+    options = (f"--initial-advertise-peer-urls={etcd.peer_url}", "--bump-revision=1000000", "--mark-compacted")
+    restore = (golang.program("etcdutl"), "snapshot", "restore", etcd.home / "backup.db", *identity, *options)
+    subprocess.run([*restore, "--initial-cluster-token=new"], check=True, capture_output=True)
+
+    with coord.connect(etcd.start().endpoint, namespace="shop/", timeout=PATIENCE) as restored:
+        newer = take_turn(restored, "invoices")
+        restored.compact(wait_until_recorded(restored))
+        history = restored.history("invoices", max_revisions=None)
+
+    assert [tenure.fence for tenure in history.tenures()] == [saved.fence, newer.fence]
+    assert actions(history).count("gap") == 1
 
 
 def test_recording_continues_after_it_was_deleted(client: coord.Client, start_recorder: StartRecorder) -> None:
