@@ -423,8 +423,10 @@ def test_a_unit_notifies_systemd_that_it_is_ready(host: Host, unit: str, instanc
         assert systemd.recv(100) == b"STOPPING=1"
 
 
-UNITS = "systemd/coord.service systemd/coord-proxy@.service systemd/coord-console.service etcd/coord-backup.service"
-UNITS += " etcd/coord-history@.service"
+UNITS = (
+    "systemd/coord.service systemd/coord-proxy@.service systemd/coord-console.service "
+    "etcd/coord-backup.service etcd/coord-history@.service"
+)
 ETCD_UNITS = "etcd/coord.service etcd/coord-backup.timer"
 LINTERS = {
     "dockerfile": "hadolint Dockerfile",

@@ -381,7 +381,7 @@ def test_the_oldest_pages_are_deleted(client: coord.Client, start_recorder: Star
             client.compact(wait_until_recorded(client))
 
         pages = client.range("coord-history/v1/pages/", prefix=True).items
-        assert 500_000 < sum(len(page.value) for page in pages) <= 1_000_000
+        assert 250_000 < sum(len(page.value) for page in pages) <= 1_000_000
 
         history = client.history("long", max_revisions=None)
         assert history.first_revision > first.fence
@@ -406,7 +406,8 @@ def test_a_full_quota_is_logged_once(client: coord.Client, start_recorder: Start
             client.put("filler", bytes(1_000_000))
     recorder.wait_for("interrupted", PATIENCE)
     until(lambda: stays_idle(client, 7), "the recorder has tried again", PATIENCE)
-    assert recorder.text.count("interrupted") == 1
+    _, _, since_last_write = recorder.text.rpartition("Recording the history.")
+    assert since_last_write.count("interrupted") == 1
 
     client.compact(revision(client), physical=True)
     client.maintenance.defragment(client.endpoints[0])

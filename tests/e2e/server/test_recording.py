@@ -77,8 +77,8 @@ def client(etcd: ServerProcess) -> Iterator[coord.Client]:
 @pytest.fixture
 def pages(client: coord.Client) -> list[bytes]:
     for _ in range(10 * HOURS):
-        last = client.put("data", "").header.revision
-    client.compact(last)
+        client.put("data", "")
+    client.compact(1 + 10 * HOURS)
 
     keys = []
     for page in map(chunk_of, range(HOURS)):
