@@ -185,6 +185,7 @@ def test_the_timeline_shows_a_gap_as_a_band(client: coord.Client, pages: list[by
         html = loaded(browser, f"lock?name=leader&since={iso(at(3))}&until={iso(at(7))}")
     assert "the recording lacks them" in html
     assert "by revision" not in html
+    assert section(html, "Holders and waiters").count(">before<") == 4  # it was not seen to request or acquire
 
     rectangles = re.findall(r'<rect class="(\w+)" x="([\d.]+)%" width="([\d.]+)%"', section(html, "Timeline"))
     drawn = [(role, round(float(x)), round(float(width))) for role, x, width in rectangles]
