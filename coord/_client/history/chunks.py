@@ -124,6 +124,15 @@ def last_covered(revision: int, written: int) -> int:
     return written if written == revision + 1 else revision
 
 
+def text_length(events: Iterable[HistoryEvent]) -> int:
+    """Return the length of all stored texts of some events."""
+    length = 0
+    for event in events:
+        texts = (event.kind, event.name, event.action, event.message, event.who, event.host, event.subject)
+        length += sum(map(len, texts))
+    return length
+
+
 def join(chunks: Iterable[Chunk]) -> list[Chunk]:
     """Merge the chunks that continue or overlap each other. Revisions are missing between those that are returned."""
     sections: list[Chunk] = []

@@ -388,6 +388,19 @@ def test_the_oldest_pages_are_deleted(client: coord.Client, start_recorder: Star
         assert [(event.action, event.fence) for event in history.events] == [("holding", held.fence)]
 
 
+def test_a_backlog_is_split_into_chunks_that_fit(client: coord.Client, start_recorder: StartRecorder) -> None:
+    recorder = start_recorder()
+    recorder.signal(signal.SIGSTOP)
+    for _ in range(10):
+        hold_long_names(client, batches=1)
+    recorder.signal(signal.SIGCONT)
+    client.compact(wait_until_recorded(client))
+
+    history = client.history()
+    assert "gap" not in actions(history)
+    assert sum(len(tenure.name) > 700 for tenure in history.tenures()) == 500
+
+
 def test_events_that_are_too_large_are_logged_and_leave_a_gap(
     client: coord.Client, start_recorder: StartRecorder
 ) -> None:
