@@ -56,7 +56,7 @@ def test_config_status_prints_only_the_table_for_a_user_who_may_not_read_process
     async def deny(_retrier):
         raise PermissionDenied("permission denied")
 
-    monkeypatch.setattr("coord.cli.config_status.read_problems", deny)
+    monkeypatch.setattr("coord.cli.coordination.config_status.read_problems", deny)
 
     assert cli("config", "status", "/app/") == (0, "PROCESS  REVISION  STATE  DETAIL\n", "")
 
@@ -65,7 +65,7 @@ def test_config_status_succeeds_if_only_the_problems_cannot_be_read(cli, monkeyp
     async def time_out(_retrier):
         raise CallTimeout("timed out")
 
-    monkeypatch.setattr("coord.cli.config_status.read_problems", time_out)
+    monkeypatch.setattr("coord.cli.coordination.config_status.read_problems", time_out)
 
     status, _, errors = cli("config", "status", "/app/")
 

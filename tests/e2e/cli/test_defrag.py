@@ -63,7 +63,7 @@ def defrag(capsys: pytest.CaptureFixture[str], targets: list[str]) -> tuple[int,
 
 
 def count_members_as(speed: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.cli.maintenance._HARMLESS_SECONDS", {"slow": 0, "quick": math.inf}[speed])
+    monkeypatch.setattr("coord.cli.administration.maintenance._HARMLESS_SECONDS", {"slow": 0, "quick": math.inf}[speed])
 
 
 @pytest.mark.slow

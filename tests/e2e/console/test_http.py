@@ -21,7 +21,7 @@ import httpx2
 import pytest
 
 import coord
-from coord.cli.ui import _open_browser
+from coord.cli.inspection.ui import _open_browser
 from coord.console.commands import connection_options
 from coord.types import Access
 from tests.e2e.console.pages import hidden_fields, loaded, mounted

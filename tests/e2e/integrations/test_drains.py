@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import coord
-from coord.cli.render import Store
+from coord.cli.coordination.render import Store
 from coord.errors import NoInstances
 from coord.integrations.grpc import channel
 from coord.integrations.prometheus import targets

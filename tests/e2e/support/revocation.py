@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from coord.cli import certificates
+from coord.cli.secure_cluster import certificates
 from tests.e2e.support.guides import code_blocks
 from tests.support.authority import revocation_list
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from coord.cli import output
+from coord.cli.administration.snapshot import NEXT_STEP
 from coord.cli.parsing import Command, confirm, yes_option
-from coord.cli.snapshot import NEXT_STEP
 from coord.server.config.ownership import refuse_root
 from coord.server.config.server_config import ServerConfig
 

@@ -1,0 +1,15 @@
+"""The commands that run and maintain servers.
+
+The modules::
+
+    server           coord server, gateway and grpc-proxy
+    local            coord local
+    members          coord member and coord move-leader
+    auth             coord auth, user and role
+    maintenance      coord alarm, compact and defrag
+    snapshot         coord snapshot
+    record_history   coord record-history
+    recover          coord recover
+    discovery        coord discovery
+    v2               coord v2
+"""

@@ -1,0 +1,19 @@
+"""The commands that use locks, elections, queues, services and configurations.
+
+The modules::
+
+    lock             coord lock
+    unlock           coord unlock
+    elect            coord elect
+    queue            coord queue
+    jobs             coord jobs
+    drain            coord drain
+    env              coord env
+    render           coord render
+    render_instances the instances that its templates see
+    services         coord register and coord services
+    health_checks    the HTTP, TCP and shell checks of coord register
+    config           coord config
+    config_files     its YAML, JSON and TOML documents
+    config_status    which processes have applied a change, and its option --wait
+"""
