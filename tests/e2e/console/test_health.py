@@ -110,6 +110,7 @@ def test_without_a_quorum_the_members_are_listed_and_pages_are_stale():
                     member.kill()
 
             until(lambda: responses(browser) == expected, "the members are listed")
+            assert "coord recover" not in browser.get("cluster").text  # the page is the same on etcd
             until(lambda: "Nothing can be checked" in browser.get("").text, "the overview shows the outage")
             assert re.search("See the Cluster page.*last-known", browser.get("config?name=/app/").text, re.DOTALL)
 
