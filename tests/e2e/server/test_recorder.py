@@ -38,6 +38,7 @@ from tests.e2e.server.recordings import (
 from tests.e2e.support import subprocesses
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support import golang
+from tests.support.authority import Authority
 from tests.support.servers import ETCD, ServerProcess
 from tests.support.waiting import in_thread, until
 
@@ -426,6 +427,30 @@ def test_a_full_quota_is_logged_once(client: coord.Client, start_recorder: Start
     client.maintenance.defragment(client.endpoints[0])
     client.maintenance.disarm()
     wait_until_recorded(client)
+
+
+def test_a_recorder_outlasts_an_expired_certificate(tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "ca")
+    cert, key = authority.issue("server")
+    with make_server(ETCD, flags=[f"--cert-file={cert}", f"--key-file={key}"], probe=False) as etcd:
+        etcd.endpoint = etcd.endpoint.replace("http:", "https:")
+        etcd.start()
+
+        with subprocesses.coord(
+            f"--endpoints={etcd.endpoint}", f"--cacert={authority.ca}", "record-history"
+        ) as recorder:
+            recorder.wait_for("Recording", PATIENCE)
+            etcd.kill()
+            authority.issue("server", days=0)
+            expired_at = time.time() + 1.1  # it is valid until the end of the second in which it was issued
+            until(lambda: time.time() > expired_at, "the certificate has expired")
+            etcd.start()
+            recorder.wait_for("The recording is interrupted", PATIENCE)
+            recorder.wait_for("certificate", PATIENCE)
+
+            authority.issue("server")
+            with coord.connect(etcd.endpoint, tls=coord.Tls(ca=authority.ca), timeout=PATIENCE) as client:
+                wait_until_recorded(client)
 
 
 # --- where it must not run
