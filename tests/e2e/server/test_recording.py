@@ -12,12 +12,13 @@ import time
 import tracemalloc
 import zlib
 from collections.abc import Iterator
+from html import unescape
 from typing import Any
 
 import pytest
 
 import coord
-from coord._client.history import chunks, recording
+from coord._client.history import chunks, recording, replay
 from coord._client.history.chunks import Chunk
 from coord.types import EventHistory, HistoryEvent
 from tests.conftest import make_server
@@ -88,6 +89,13 @@ def pages(client: coord.Client) -> list[bytes]:
     return keys
 
 
+@pytest.fixture
+def short_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the pages older than the revisions that are read by default, as they are after a few hours."""
+    monkeypatch.setattr(replay, "REVISIONS_FOR_ALL", HOURS)
+    monkeypatch.setattr(replay, "REVISIONS_FOR_ONE", HOURS)
+
+
 @pytest.mark.usefixtures("pages")
 def test_only_the_pages_of_a_range_are_read(client: coord.Client) -> None:
     everything = client.history("invoices")
@@ -108,6 +116,33 @@ def test_a_tenure_that_outlasts_the_read_ends_in_a_gap(client: coord.Client) -> 
     gap = history.tenures()[0].ended
     assert gap is not None
     assert "were not read" in gap.message
+
+
+def test_a_page_from_a_wrong_clock_does_not_hide_the_later_ones(client: coord.Client, pages: list[bytes]) -> None:
+    client.delete(chunks.PAGES, prefix=True)
+    for hour in range(HOURS):
+        page = chunk_of(hour)
+        if hour == 2:
+            page.ended = at(1000)
+        value = chunks.pack(chunks.encode(page))
+        client.put(chunks.page_key(page, len(value)), value)
+
+    history = client.history("invoices", back_to=at(6), up_to=at(6, 5))
+    assert holders(history.select(since=at(6), until=at(6, 5))) == web(6)
+
+
+@pytest.mark.usefixtures("pages")
+def test_a_time_before_the_recording_is_unknown(etcd: ServerProcess, client: coord.Client) -> None:
+    """An empty answer would say that nobody led."""
+    before = iso(at(-1))
+
+    with subprocesses.coord(f"--endpoints={etcd.endpoint}", "history", "leader", f"--until={before}") as command:
+        assert command.wait_for_exit(PATIENCE) == 0
+    assert "Nothing is known about that time" in command.text
+
+    with mounted(client) as browser:
+        assert "Nothing is known about that time" in loaded(browser, f"lock?name=leader&until={before}")
+        assert "Nothing is known" not in loaded(browser, f"lock?name=leader&until={iso(at(1))}")
 
 
 @pytest.mark.parametrize("limit", ["MAX_UNPACKED_PER_READ", "MAX_KEPT_PER_READ"])
@@ -197,6 +232,26 @@ def test_the_console_reads_the_pages_that_an_earlier_range_skipped(client: coord
     with mounted(client) as browser:
         assert "web-0" in loaded(browser, f"lock?name=invoices&since={iso(at(0))}&until={iso(at(0, 5))}")
         assert "web-6" in loaded(browser, f"lock?name=invoices&since={iso(at(6))}&until={iso(at(6, 5))}")
+
+
+@pytest.mark.usefixtures("pages", "short_reads")
+def test_a_tab_asks_for_a_reload_once_another_has_read_a_later_range(client: coord.Client) -> None:
+    """Both tabs share one replay, and a refresh starts none."""
+    early = f"lock?name=invoices&since={iso(at(0))}&until={iso(at(0, 5))}"
+    with mounted(client) as browser:
+        loaded(browser, early)
+        loaded(browser, f"lock?name=invoices&since={iso(at(6))}&until={iso(at(6, 5))}")
+
+        assert "Reload the page" in browser.get(early, headers={"X-Refresh": "1"}).text
+        assert "web-0" in loaded(browser, early)
+
+
+@pytest.mark.usefixtures("pages", "short_reads")
+def test_an_old_time_links_to_the_events_around_it(client: coord.Client) -> None:
+    with mounted(client) as browser:
+        timeline = loaded(browser, f"lock?name=invoices&since={iso(at(3))}&until={iso(at(3, 5))}")
+        around = loaded(browser, unescape(re.findall(r'"/ops/(history\?around=[^"]*)', timeline)[0]))
+    assert "web-3 acquired invoices" in section(around, "Events")
 
 
 def test_without_a_recording_the_command_is_named(etcd: ServerProcess, client: coord.Client) -> None:
