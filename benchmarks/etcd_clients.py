@@ -105,7 +105,8 @@ def grpcio_calls(port: int) -> Iterator[Calls]:
 
     with grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
         # Generated stubs register their methods too, which makes each call cheaper.
-        method: Any = partial(channel.unary_unary, _registered_method=True)
+        private_option: dict[str, Any] = {"_registered_method": True}
+        method = partial(channel.unary_unary, **private_option)
         read = method("/etcdserverpb.KV/Range", RangeRequest.SerializeToString, RangeResponse.FromString)
         write = method("/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString)
         yield Calls(
