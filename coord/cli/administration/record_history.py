@@ -10,7 +10,7 @@ from coord.cli.options import Options
 from coord.cli.parsing import Command
 
 
-@click.command(cls=Command, example="coord --namespace shop/ record-history")
+@click.command(cls=Command, example="coord record-history --namespace shop/")
 @click.option(
     "--max-megabytes",
     type=click.IntRange(1, 200),
