@@ -99,9 +99,9 @@ def main(api: str, endpoint: str) -> None:
     while sum(child.is_idle() for child in children) < len(children) and time.monotonic() < deadline:
         time.sleep(0.05)
 
+    # One at a time: closing waits only briefly for the revocation, and simultaneous exits can starve the server.
     for child in children:
         os.kill(child.pid, signal.SIGINT)
-    for child in children:
         print(child.name, child.outcome(), flush=True)
 
 
