@@ -11,12 +11,16 @@ import sys
 from pathlib import Path
 
 import coord
-from tests.e2e.integrations.web import ONLY_SETTINGS, gunicorn, http_get, write
+from tests.e2e.integrations.web import ONLY_SETTINGS, gunicorn, http_get, terminate_gunicorn, write
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
 PROJECT = {
+    "gunicorn.conf.py": """
+def post_worker_init(worker):
+    worker.log.info("Worker ready")
+""",
     "shop/settings.py": """
 SECRET_KEY = "x"
 ALLOWED_HOSTS = ["127.0.0.1"]
@@ -127,8 +131,8 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         # One lease is the command's, and one belongs to the worker that served the request.
         assert len(client.lease.list()) == 2
 
-        for process in (command, master):
-            process.signal(signal.SIGTERM)
+        command.signal(signal.SIGTERM)
+        terminate_gunicorn(master)
 
         assert command.wait_for_exit() == 128 + signal.SIGTERM, command.text + master.text
         assert master.wait_for_exit() == 0, command.text + master.text

@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 import coord
-from tests.e2e.integrations.web import gunicorn, http_get, send, write
+from tests.e2e.integrations.web import gunicorn, http_get, send, terminate_gunicorn, write
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -40,6 +40,7 @@ import coord
 
 def post_worker_init(worker):
     coord.serving("shop", drain=0.1, metadata={"worker": str(worker.pid)}).open()
+    worker.log.info("Worker ready")
 """
 
 
@@ -141,6 +142,6 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         assert http_get(port, "/reports/monday")[0] == 200
         assert client.lease.list()
 
-        master.signal(signal.SIGTERM)
+        terminate_gunicorn(master)
         assert master.wait_for_exit() == 0, master.text
         assert client.lease.list() == ()

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import Port
+from tests.support.waiting import until
 
 ONLY_SETTINGS = {"COORD_ENDPOINTS": "", "ETCDCTL_ENDPOINTS": "", "COORD_LOCAL": "0"}
 """An environment without a server URL, so that only the application's settings apply."""
@@ -50,6 +51,15 @@ def gunicorn(folder: Path, application: str, *flags: str) -> Iterator[tuple[Subp
         with workers(*arguments, application) as master:
             master.wait_for("Listening at")
             yield master, port.number
+
+
+def terminate_gunicorn(master: Subprocess) -> None:
+    """Send SIGTERM once both workers have logged "Worker ready" in their `post_worker_init`.
+
+    A worker that has not installed its signal handlers yet misses the signal, and gunicorn kills it after 30 seconds.
+    """
+    until(lambda: master.text.count("Worker ready") >= 2, "both workers are ready")
+    master.signal(signal.SIGTERM)
 
 
 def send(port: int, path: str) -> http.client.HTTPConnection:
