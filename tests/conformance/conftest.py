@@ -186,7 +186,7 @@ class Tally:
                     self._add(report, outcome)
 
     def _add(self, report: Any, outcome: str) -> None:
-        properties = dict(report.user_properties)
+        properties = dict(getattr(report, "user_properties", ()))  # the report of a collection error has none
         server = str(properties.get("server", "-"))
         if server == CLUSTER:
             return  # counted by tests/support/cluster_runs.py
