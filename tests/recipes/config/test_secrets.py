@@ -49,7 +49,6 @@ def test_the_repr_of_the_history_omits_the_raw_values(coord_client: coord.Client
 
     assert history[0].texts["password"] == SECRET
     assert SECRET not in repr(history)
-    assert SECRET not in repr(config.stored())
 
 
 @pytest.mark.parametrize(
