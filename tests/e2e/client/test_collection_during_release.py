@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+
+from tests.e2e.support import subprocesses
 
 PROGRAM = """
 import gc, sys
@@ -37,8 +36,6 @@ gc.callbacks.clear()
 
 @pytest.mark.process
 def test_the_interpreter_survives(endpoint: str, prefix: bytes) -> None:
-    command = [sys.executable, "-Xfaulthandler", "-c", PROGRAM, endpoint, prefix.decode()]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-
-    assert done.returncode == 0, done.stderr
-    assert "Traceback" not in done.stderr
+    with subprocesses.python(PROGRAM, endpoint, prefix.decode()) as program:
+        assert program.wait_for_exit(120) == 0, program.text
+        assert "Traceback" not in program.text
