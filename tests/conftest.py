@@ -17,7 +17,7 @@ import pytest
 from hypothesis import settings
 
 from coord._system.processes import HANGUP
-from tests.support import golang
+from tests.support import golang, shell
 from tests.support.both_apis import APIS, Api
 from tests.support.cluster_runs import FaultInjector
 from tests.support.faulty_cluster import FaultyCluster
@@ -48,16 +48,18 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--keys", type=int, default=30_000, help="size of the requests in test_large_requests.py")
 
 
+@pytest.hookimpl(trylast=True)  # after pytest has chosen the colors of its own output
 def pytest_configure(config: pytest.Config) -> None:
-    """Restore default signal handling, which children inherit.
+    """Make the tests and their children independent of how pytest was started."""
+    shell.ignore_settings()
 
-    Background jobs ignore SIGINT and SIGQUIT, and nohup SIGHUP, so signal tests would depend on how pytest was started.
-    """
+    # Background jobs ignore SIGINT and SIGQUIT, and nohup ignores SIGHUP.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in (HANGUP, getattr(signal, "SIGQUIT", HANGUP)):  # Windows has no SIGQUIT
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.SIG_DFL)
+
     config.pluginmanager.register(FaultInjector())
 
 

@@ -21,6 +21,7 @@ import coord
 
 TTL = 3
 NAME = "/demo/the-lock"
+SHELL_SETTINGS = ("COORD_", "ETCD_", "ETCDCTL_", "FORCE_COLOR", "COLUMNS")  # prefixes of variables that it ignores
 _START = time.monotonic()
 
 
@@ -194,9 +195,10 @@ def own_server() -> Iterator[None]:
     The first client starts the server. The environment variables are not restored, since the demo then ends.
     """
     with tempfile.TemporaryDirectory(prefix="coord-demo-", ignore_cleanup_errors=True) as directory:
+        for name in list(os.environ):
+            if name.startswith(SHELL_SETTINGS):
+                del os.environ[name]
         os.environ.update(COORD_LOCAL="1", COORD_LOCAL_DIR=str(Path(directory) / "local"))
-        for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
-            os.environ.pop(name, None)
 
         try:
             yield

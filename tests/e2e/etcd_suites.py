@@ -25,6 +25,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from coord.server.version import ETCD_VERSION
+from tests.support import shell
 from tests.support.golang import BUILT, MODULES, NEWEST, ROOT, GoMissing, program
 
 HOME = BUILT / "suites"
@@ -195,9 +196,8 @@ def _prepare() -> Path:
         program(f"{suite}.test")
 
     listing = ("go", "list", "-m", "-f", "{{.Dir}}", "go.etcd.io/etcd/tests/v3")
-    return Path(
-        subprocess.run(listing, cwd=MODULES / NEWEST, capture_output=True, text=True, check=True).stdout.strip()
-    )
+    folder = subprocess.check_output(listing, cwd=MODULES / NEWEST, env=shell.download_environment(), text=True)
+    return Path(folder.strip())
 
 
 def _names(suite: str, sources: Path) -> list[str]:
@@ -236,4 +236,5 @@ def _output(name: str) -> str:
 
 
 if __name__ == "__main__":
+    shell.ignore_settings()
     sys.exit(main())

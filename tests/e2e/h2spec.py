@@ -6,7 +6,7 @@ import subprocess
 import sys
 from xml.etree import ElementTree
 
-from tests.support import golang
+from tests.support import golang, shell
 from tests.support.servers import running
 
 CASES = 145
@@ -62,4 +62,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    shell.ignore_settings()
     main()

@@ -30,7 +30,7 @@ import aiohttp
 import pytest
 import requests
 
-from tests.support import golang
+from tests.support import golang, shell
 from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
 from tests.support.waiting import until
 
@@ -273,4 +273,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    shell.ignore_settings()
     main()

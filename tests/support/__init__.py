@@ -10,6 +10,7 @@ Servers and other programs::
     etcdctl              runs etcdctl
     cli                  runs the `coord` command in this process
     postgres             a temporary PostgreSQL server
+    shell                hides the cluster, proxy and colors of the developer's shell
 
 Clients and stored data::
 
@@ -61,4 +62,5 @@ Tests of the checks that other tests rely on::
     test_cluster_runs    which tests `cluster_runs` selects, and which failures it tolerates
     test_deliveries      the checks of watches and leases in `tests/e2e/load/deliveries.py`
     test_registers       the linearizability checker in `tests/e2e/support/registers.py`
+    test_shell           which of the shell's variables reach the tests
 """

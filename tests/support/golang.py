@@ -16,6 +16,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support import shell
+
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ROOT / "tests" / "etcd"
 BUILT = ROOT / ".etcd"
@@ -84,7 +86,7 @@ def _built(name: str, release: str) -> tuple[Path, str]:
         build = subprocess.run(
             [go, *command, *NO_DEBUG_INFO, "-o", part, PACKAGES[name]],
             cwd=module,
-            env={**os.environ, "CGO_ENABLED": "0"},
+            env={**shell.download_environment(), "CGO_ENABLED": "0"},
             capture_output=True,
             text=True,
             check=False,

@@ -4,9 +4,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support import shell
+
 
 def uv(*arguments: str | Path) -> str:
     """Run uv, and return its log."""
-    done = subprocess.run([sys.executable, "-m", "uv", *arguments], capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "uv", *arguments]
+    done = subprocess.run(command, env=shell.download_environment(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return done.stderr

@@ -25,6 +25,7 @@ from coord.errors import CoordError, LockLost
 from tests.e2e.load.clients import PREFIX, Holder, Leaver, Watcher, Worker, Writer
 from tests.e2e.load.deliveries import faults, lost, out_of_turn
 from tests.e2e.support.registers import Recorder, is_linearizable
+from tests.support import shell
 from tests.support.servers import ServerProcess, leader_of, running_cluster
 from tests.support.waiting import retry_until_accepted, until
 
@@ -178,4 +179,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    shell.ignore_settings()
     sys.exit(main())
