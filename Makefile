@@ -4,7 +4,7 @@
 PYTHON ?= python3
 NOX := .venv/bin/nox
 
-.PHONY: help demo shop test format docs bench clean
+.PHONY: help demo shop test format docs bench clean same-python
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-7s %s\n", $$1, $$2 }' Makefile
@@ -30,7 +30,15 @@ bench: $(NOX) ## compare with etcd and other locks; needs an idle machine
 clean: ## remove environments, caches and builds
 	@rm -rf .venv .venv-* .nox .etcd build dist *.egg-info .*_cache .hypothesis .cache
 
-$(NOX): constraints.txt
+# An explicit PYTHON must be the one that .venv was created from.
+IDENTIFY := -c 'import os, sys; print(os.path.realpath(sys.base_prefix), sys.version)'
+same-python:
+ifneq ($(origin PYTHON),file)
+	@test ! -e .venv/bin/python || test "$$(.venv/bin/python $(IDENTIFY))" = "$$($(PYTHON) $(IDENTIFY))" || \
+		{ echo ".venv was not created by $(PYTHON). Run 'make clean' first, or leave PYTHON unset." >&2; exit 1; }
+endif
+
+$(NOX): constraints.txt | same-python
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or newer is needed; set PYTHON")'
 	@test -x .venv/bin/pip || $(PYTHON) -m venv .venv
 	@.venv/bin/pip install --quiet --disable-pip-version-check --constraint constraints.txt nox uv

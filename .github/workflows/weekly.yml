@@ -27,6 +27,7 @@ jobs:
           - e2e(load)
           - e2e(matrix)
           - etcd_tests
+          - h2spec
     runs-on: ubuntu-latest
     container:
       image: buildpack-deps:bookworm # the tests use Debian's packages, such as etcd 3.4 and Chromium
