@@ -6,8 +6,10 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import coord
+from tests.support.servers import ROOT
 
 
 def test_a_lock_is_held_on_etcd_in_a_container(coord_etcd_client: coord.Client) -> None:
@@ -31,3 +33,13 @@ def test_without_an_engine_the_tests_are_skipped_with_a_reason(tmp_path: Path) -
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
     assert "coord_etcd needs a container engine" in done.stdout, done.stdout
+
+
+def test_the_container_has_the_image_of_the_compose_file_and_can_be_configured() -> None:
+    from coord.testing.containers import EtcdContainer  # slow to import
+
+    with mock.patch("testcontainers.core.container.DockerClient"):
+        container = EtcdContainer().with_env("ETCD_MAX_TXN_OPS", "1024")
+
+    assert container.env.keys() >= {"ETCD_MAX_TXN_OPS", "ETCD_LISTEN_CLIENT_URLS"}
+    assert f"image: {container.image}\n" in (ROOT / "deploy/etcd/compose.yaml").read_text(encoding="utf-8")
