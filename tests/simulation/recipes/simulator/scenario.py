@@ -21,6 +21,7 @@ class Scenario:
         load: Callers that keep calling until every client has succeeded after the faults. There may be none.
         entered: One item per success, such as an acquisition, delivery or term.
         timeouts: Number of waits that timed out.
+        ended_at: When the programs ended, and the run began to settle.
     """
 
     step_limit: ClassVar[int] = 6000
@@ -34,6 +35,7 @@ class Scenario:
         self.load = Load(self.world)
         self.entered: list[Any] = []
         self.timeouts = 0
+        self.ended_at = 0.0
 
     # --- what each recipe overrides
 
@@ -88,8 +90,9 @@ class Scenario:
         world.budget = 0
         for client in world.clients:
             client.flaky = 0
-        until = world.clock.now() + self.settle_seconds
+        self.ended_at = world.clock.now()
         while not self.settled():
+            until = max(self.ended_at, world.net.stalled_until) + self.settle_seconds
             if world.at_rest or world.clock.now() > until:
                 raise Violation(f"the run does not settle after its programs have ended: {self.left()}")
             self._step()
