@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from coord._system import processes
@@ -99,22 +99,39 @@ else:
     from coord._system.launch import FORWARDED as FORWARDED
     from coord._system.launch import replace_process as replace_process
 
+    def _inheritable(descriptors: Iterable[int]) -> list[int]:
+        """Return the descriptors that are open, and would stay open in another program."""
+        found = []
+        for descriptor in descriptors:
+            with contextlib.suppress(OSError):  # it is not open
+                if os.get_inheritable(descriptor):
+                    found.append(descriptor)
+        return found
+
+    # What our caller has opened, as a shell does for `<(…)`. They are listed on import, before an embedded server can
+    # start, because LMDB's data file is inheritable too.
+    _CALLER_DESCRIPTORS = _inheritable(range(3, 1024))
+
     class Command:
         """A running command and all its descendants. They are killed if this process dies."""
 
         def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+            descriptors = _inheritable(_CALLER_DESCRIPTORS)  # `Popen` fails if one has been closed since
+
             self._pipe: int | None = None
             if sys.platform == "linux":
                 launch.adopt_orphans()  # if the supervisor is killed, `_kill_orphans` can then find its descendants
                 arguments = ["-I", "-S", launch.__file__, "run", str(os.getpid())]
-                self._process = subprocess.Popen([sys.executable, *arguments, *command], env=environment)
+                self._process = subprocess.Popen(
+                    [sys.executable, *arguments, *command], env=environment, pass_fds=descriptors
+                )
             else:
                 # The supervisor reads signals from a pipe. We close our copy of its end once it has started.
                 theirs, self._pipe = os.pipe()
                 arguments = ["-P", launch.__file__, "poll", str(theirs)]
                 with open(theirs, "rb"):
                     self._process = subprocess.Popen(
-                        [sys.executable, *arguments, *command], env=environment, pass_fds=(theirs,)
+                        [sys.executable, *arguments, *command], env=environment, pass_fds=(theirs, *descriptors)
                     )
 
         def send_signal(self, number: int) -> None:
