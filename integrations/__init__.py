@@ -8,7 +8,7 @@ Web frameworks::
     _request_locks     its middleware, which owns the locks of a request
     flask              settings, responses to lock conflicts, and a readiness probe
     _readiness         when FastAPI's and Flask's probes report that the application is ready
-    django             settings, responses to lock conflicts, leader-only commands, and migrations
+    django             settings, responses to lock conflicts, leader-only commands, migrations, and `uses_database`
 
 Calling a service by its name::
 

@@ -1,4 +1,4 @@
-"""Django system checks for the coord server, and command names.
+"""Django system checks for the coord server, command names, and functions that are refused.
 
 `check_server` is the system check, which returns a list of warnings. `coord_client` makes a running server the default.
 """
@@ -9,7 +9,7 @@ from django.test import RequestFactory, override_settings
 
 import coord
 import coord.integrations.django
-from coord.integrations.django import LeaderCommand, LockMiddleware
+from coord.integrations.django import LeaderCommand, LockMiddleware, uses_database
 from coord.integrations.django.apps import CoordConfig, check_server
 
 if not settings.configured:
@@ -76,3 +76,32 @@ def test_a_command_leads_the_election_of_its_name(coord_client, sigterm):
             return f"{leader.name} {options['day']}"
 
     assert Command().handle(day="monday") == "shop.remind monday"
+
+
+async def coroutine_function(*args, **options):
+    pass
+
+
+def generator_function(*args, **options):
+    yield
+
+
+def without_options(self, leader):
+    pass
+
+
+@pytest.mark.parametrize("handler", [coroutine_function, generator_function, without_options])
+def test_a_command_that_can_never_run_is_refused_instead_of_retried(coord_client, sigterm, handler):
+    class Command(LeaderCommand):
+        handle_leader = handler
+
+    with pytest.raises(coord.UsageError, match=handler.__name__):
+        Command().handle(verbosity=1)
+
+
+@pytest.mark.parametrize(
+    ("function", "message"), [(coroutine_function, "sync_to_async"), (generator_function, "does not run its body")]
+)
+def test_uses_database_refuses_a_function_whose_body_runs_after_the_call(function, message):
+    with pytest.raises(coord.UsageError, match=message):
+        uses_database(function)

@@ -1,6 +1,6 @@
 """A server for each test, and the summary table of integrations.
 
-Each module but test_drains.py tests one integration with real processes and a real server, in four situations. Its
+Nearly every module tests one integration with real processes and a real server, in four situations. Its
 functions are named after them: `test_works`, `test_holder_killed`, `test_server_restarted`, `test_clean_shutdown`.
 Their docstrings say what they assert. ``NOT_APPLICABLE = {"holder_killed": "why"}`` lists situations that do not apply.
 The module's other tests are not in the table.
