@@ -16,7 +16,8 @@ from celery import Celery
 from celery.schedules import crontab
 
 import coord
-from coord.errors import CertificateError, ClusterReset, SpaceExceeded
+from coord._core.error_groups import RENEWABLE
+from coord.errors import ClusterReset, SpaceExceeded
 from coord.integrations.celery import Scheduler
 from tests.support.waiting import until
 
@@ -80,7 +81,7 @@ def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_clie
     assert lead("old", "new").get_schedule()["new"].last_run_at == last_run
 
 
-@pytest.mark.parametrize("error", [CertificateError, ClusterReset, SpaceExceeded])
+@pytest.mark.parametrize("error", [*RENEWABLE, ClusterReset, SpaceExceeded])
 @pytest.mark.parametrize("request_name", ["create_key", "txn"])  # while it campaigns, and while it takes over
 def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:
     """The first request of this kind fails. `tick` must not raise, and beat must go on to lead and send the task."""

@@ -17,10 +17,14 @@ class Refusals:
     """The refusals of one client's requests, which begin with `start` and last until `stop`.
 
     Attributes:
+        default: The error, unless `start` is given another.
         count: How many requests have been refused.
     """
 
-    def __init__(self, client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(
+        self, client: Any, monkeypatch: pytest.MonkeyPatch, default: type[CoordError] = CertificateError
+    ) -> None:
+        self.default = default
         self.count = 0
         self._kind: type[CoordError] | None = None
 
@@ -38,8 +42,8 @@ class Refusals:
 
         monkeypatch.setattr(backend_class, "_send", send_or_refuse)
 
-    def start(self, kind: type[CoordError] = CertificateError) -> None:
-        self._kind = kind
+    def start(self, kind: type[CoordError] | None = None) -> None:
+        self._kind = kind or self.default
 
     def stop(self) -> None:
         self._kind = None

@@ -189,3 +189,17 @@ def test_errors_can_be_pickled() -> None:
     assert type(back) is errors.SpaceExceeded
     assert back.facts == error.facts
     assert str(back) == str(error)
+
+
+def test_every_error_keeps_its_notes_and_facts_when_pickled() -> None:
+    classes = [value for value in vars(errors).values() if isinstance(value, type)]
+    for kind in classes:
+        if not issubclass(kind, errors.CoordError):
+            continue
+
+        error = kind("failed", name="stock", outcome_known=False)
+        error.add_note("a note")
+        back = pickle.loads(pickle.dumps(error))
+
+        assert (type(back), str(back), vars(back)) == (kind, str(error), vars(error))
+        assert back.__notes__ == ["a note"]

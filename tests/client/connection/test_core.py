@@ -75,6 +75,23 @@ def test_the_status_of_another_cluster_at_a_configured_endpoint_is_a_reset() -> 
         simulate_response(core, cluster=2, pinned=ENDPOINT)
 
 
+@pytest.mark.parametrize("write", [True, False])
+def test_only_the_write_that_reveals_a_reset_has_an_unknown_outcome(write: bool) -> None:
+    core = Core(Settings((ENDPOINT,)), None)
+    simulate_response(core, cluster=1, pinned=None)
+    announced: list[ClusterReset] = []
+    core.reset_detector.on_lost(announced.append)
+
+    pending = core.begin(Call(methods.KV_TXN, None, id, write=write), None, once=False, pinned=None)
+    response = methods.KV_TXN.response()
+    response.header.cluster_id = 2
+    with pytest.raises(ClusterReset) as raised:
+        core.answered(pending, response)
+
+    assert raised.value.outcome_known is not write
+    assert [error.outcome_known for error in announced] == [True]
+
+
 def test_the_status_of_another_cluster_does_not_affect_the_known_history() -> None:
     """The very first response is from cluster 2, at an address that is not configured.
 

@@ -1,13 +1,16 @@
-"""The server's certificate expires under a running application, and is renewed late.
+"""A running application's certificate or password is rejected, and is renewed late. Every loop and view resumes.
 
-The server restarts with the expired certificate, which ends all connections. The leases are short, so they are lost.
+The server restarts, which ends all connections. The leases are short, so they are lost.
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +19,10 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.log_queue import log_queue
-from coord.errors import CertificateError
+from coord.errors import AuthenticationFailed, CertificateError, ClosedError
 from tests.conftest import make_server
 from tests.support.authority import Authority
-from tests.support.both_apis import APIS, as_async, as_callback, connect, resolve, sleep
+from tests.support.both_apis import APIS, as_async, as_callback, connect, iterate, next_item, on_loop, resolve, sleep
 from tests.support.servers import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -37,9 +40,25 @@ def authority(tmp_path: Path) -> Authority:
 @pytest.fixture
 def server(server_kind: str, authority: Authority) -> Iterator[ServerProcess]:
     cert, key = authority.issue("server")
-    with make_server(server_kind, flags=[f"--cert-file={cert}", f"--key-file={key}"], probe=False) as process:
+    flags = [f"--cert-file={cert}", f"--key-file={key}", "--bcrypt-cost=4"]
+    with make_server(server_kind, flags=flags, probe=False) as process:
         process.endpoint = process.endpoint.replace("http:", "https:")
         yield process.start()
+
+
+@pytest.fixture
+def root(server: ServerProcess, authority: Authority) -> Iterator[coord.Client]:
+    """The administrator of the server, whose user "shop" has the password "old"."""
+    tls = coord.Tls(ca=authority.ca)
+    with coord.connect(server.endpoint, tls=tls, user="root", password="old", timeout=PATIENCE) as client:
+        client.auth.add_role("root")
+        for name in ("root", "shop"):
+            client.auth.add_user(name, "old")
+            client.auth.grant_role(name, "root")
+        client.auth.enable()
+
+        with socket.create_server(("127.0.0.1", 0)):  # `serving` waits for a listening socket
+            yield client
 
 
 async def eventually(condition: Callable[[], object], what: str) -> None:
@@ -68,64 +87,175 @@ async def start_loops(client: Any, running: set[str]) -> None:
     await resolve(client.election("boss", ttl=TTL).leader_only(as_callback(lead)).start())
 
 
-async def expire(server: ServerProcess, authority: Authority) -> None:
-    server.kill()
-    authority.issue("server", days=0)
-    await sleep(1.1)  # it is valid until the end of the second in which it was issued
-    server.start()
+class Application:
+    """Every loop, view and endless iterator of a client. `root` gives them something to do."""
+
+    def __init__(self, client: Any, root: coord.Client) -> None:
+        self._client = client
+        self._root = root
+        self._parts = {*LOOPS, "register", "serving", "join", "partitioner"}
+        self._running: set[str] = set()
+        self._kept: list[object] = []
+
+    async def start(self) -> None:
+        client = self._client
+        await start_loops(client, self._running)
+
+        self._partitioner = await self._open(client.partitioner("parts", 2, ttl=TTL))
+        await self._open(client.register("own", "127.0.0.1:1", ttl=TTL))
+        await self._open(client.serving("served", "127.0.0.1:2", ttl=TTL, drain=0))
+        await self._open(client.party("own").join(ttl=TTL))
+
+        views = {
+            "config": client.config("app/"),
+            "cache": client.cache("app/", prefix=True),
+            "discover": client.discover("orders"),
+            "party": client.party("team"),
+        }
+        for name, view in views.items():
+            await self._open(view)
+            self._follow(name, view.changes())
+
+        self._follow("watch", await self._open(client.watch("app/", prefix=True)))
+        self._follow("topic", await self._open(client.topic("news").subscribe()))
+        self._follow("monitor", client.monitor("team").changes())
+        self._follow("progress", client.progress("import").changes(parts=1000))
+        self._follow("observe", client.election("other").observe())
+        self._follow("jobs", client.queue("letters", ttl=TTL), counts=self._keep)
+        self._follow("history", client.follow_history("other"), counts=lambda part: part.events)
+
+        roles = client.election("role", ttl=TTL).transitions(interval=0.2)
+        self._follow("transitions", roles, counts=lambda role: role.leader)
+
+    async def check_that_all_parts_work(self) -> None:
+        self._running.clear()
+        deadline = time.monotonic() + PATIENCE
+
+        while idle := self._parts - self._running:
+            assert time.monotonic() < deadline, f"not working: {sorted(idle)}"
+            await self._change_everything()
+
+            is_present = {
+                "register": self._root.instances("own"),
+                "serving": self._root.instances("served"),
+                "partitioner": len(self._partitioner.owned) == 2,
+            }
+            with self._root.party("own") as party:
+                is_present["join"] = party.members
+            self._running.update(name for name, present in is_present.items() if present)
+
+    async def _change_everything(self) -> None:
+        root = self._root
+        root.put("app/time", str(time.time()))
+        root.queue("mail").put("hello")
+        root.queue("letters").put("hello")
+        root.topic("news").publish("hello")
+
+        with (
+            root.register("orders", "127.0.0.1:3"),
+            root.party("team").join(),
+            root.progress("import"),
+            root.election("other"),
+        ):
+            await sleep(0.5)
+
+    async def _open(self, part: Any) -> Any:
+        """Open a part, and leave closing it to the client."""
+        return self._keep(await as_async(part).__aenter__())
+
+    def _keep(self, part: Any) -> Any:
+        self._kept.append(part)
+        return part
+
+    def _follow(self, name: str, items: Any, counts: Callable[[Any], object] = lambda _: True) -> None:
+        """Iterate in the background, and note each item that `counts` as a sign of work."""
+
+        async def follow() -> None:
+            iterator = iterate(items)
+            with suppress(ClosedError, StopAsyncIteration):
+                while True:
+                    if counts(await next_item(iterator)):
+                        self._running.add(name)
+
+        self._parts.add(name)
+        if on_loop():
+            self._keep(asyncio.create_task(follow()))
+        else:
+            threading.Thread(target=run_blocking, args=[follow()], daemon=True).start()
 
 
-async def check_that_calls_fail(client: Any) -> None:
-    with pytest.raises(CertificateError):
+async def check_that_calls_fail(client: Any, error: type[Exception]) -> None:
+    with pytest.raises(error):
         await resolve(client.get("stock"))
-    with pytest.raises(CertificateError):
+    with pytest.raises(error):
         await resolve(client.lock("stock").acquire())
 
 
-async def check_that_a_new_client_gives_up(server: ServerProcess, tls: coord.Tls) -> None:
+async def check_that_a_new_client_gives_up(server: ServerProcess, settings: dict[str, Any]) -> None:
     """Its settings may simply be wrong."""
-    async with as_async(connect(server.endpoint, tls=tls)) as client:
+    async with as_async(connect(server.endpoint, **settings)) as client:
         await start_loops(client, set())
         await eventually(lambda: len(client.failures) == len(LOOPS), "the loops have ended")
 
 
 @pytest.mark.parametrize("api", APIS)
-def test_loops_resume_after_the_renewal(
-    api: str, server: ServerProcess, authority: Authority, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("fault", ["certificate", "password"])
+def test_loops_and_views_resume_after_the_renewal(
+    *,
+    fault: str,
+    api: str,
+    server: ServerProcess,
+    root: coord.Client,
+    authority: Authority,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    tls = coord.Tls(ca=authority.ca)
-    running: set[str] = set()
+    secrets = {"password": "old"}
+    settings = {"tls": coord.Tls(ca=authority.ca), "user": "shop", "password": lambda: secrets["password"]}
 
-    def interrupted_by_the_certificate() -> int:
-        return sum("will resume" in line and "certificate" in line for line in caplog.messages)
+    async def reject() -> None:
+        if fault == "password":
+            root.auth.change_password("shop", "new")
+        else:
+            authority.issue("server", days=0)
+            await sleep(1.1)  # it is valid until the end of the second in which it was issued
+
+        server.kill()
+        server.start()
+
+    def renew() -> None:
+        if fault == "password":
+            secrets["password"] = "new"
+        else:
+            authority.issue("server")
+
+    def interrupted_loops() -> int:
+        return sum("will resume" in line and fault in line for line in caplog.messages)
 
     async def main() -> None:
-        async with as_async(connect(server.endpoint, tls=tls, timeout=PATIENCE)) as client:
-            await resolve(client.queue("mail").put("before"))
-            instances = await resolve(client.discover("orders").open())
-            await start_loops(client, running)
-            await eventually(lambda: running == LOOPS, "all loops run")
+        async with as_async(connect(server.endpoint, timeout=PATIENCE, **settings)) as client:
+            application = Application(client, root)
+            await application.start()
+            await application.check_that_all_parts_work()
 
-            await expire(server, authority)
-            await eventually(lambda: interrupted_by_the_certificate() >= 2, "loops have met the certificate")
-            await check_that_calls_fail(client)
-            await check_that_a_new_client_gives_up(server, tls)
+            await reject()
+            await eventually(lambda: interrupted_loops() >= 2, "loops have been rejected")
+            await check_that_calls_fail(client, AuthenticationFailed if fault == "password" else CertificateError)
+            await check_that_a_new_client_gives_up(server, settings)
 
-            # The cause stays visible.
+            # The cause stays visible, but nothing has failed.
             await eventually(lambda: client.health.state.name == "LOST", "a lease is lost")
-            assert "certificate" in str(client.health.error)
-            assert any("certificate" in finding.message for finding in await resolve(client.doctor()))
+            assert fault in str(client.health.error)
+            assert any(fault in finding.message for finding in await resolve(client.doctor()))
+            assert not client.failures
+
             log_queue.flush()
-            assert 1 <= sum("a new connection" in line for line in caplog.messages) <= 5  # one a minute
+            events = [getattr(record, "coord_event", None) for record in caplog.records]
+            assert 1 <= events.count(f"{fault}_rejected") <= 5  # one a minute, for each client
 
-            running.clear()
-            authority.issue("server")
+            renew()
             await eventually(lambda: client.health.ok, "the client has reconnected")
-            await resolve(client.queue("mail").put("after"))
-            await resolve(client.register("orders", "a:1").open())
-
-            await eventually(lambda: running == LOOPS, "all loops have resumed")
-            await eventually(lambda: instances.instances, "the view is current")
+            root.get("stock")  # a write would not be retried after the restart
+            await application.check_that_all_parts_work()
             assert not client.failures
 
     if api == "asyncio":
