@@ -6,6 +6,8 @@ The simulations of the registry and the party combine such puts with other fault
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from coord._backend.declarations import Declaration
@@ -154,3 +156,15 @@ def test_a_closed_key_costs_one_last_deletion(store: Store, value: bytes | None)
     assert store.writes == 1
     assert store.value == value
     assert store.keeper.declarations == []
+
+
+def test_a_closed_key_is_not_polled_while_it_waits(store: Store) -> None:
+    """Otherwise, each of a thousand calls to `close()` after an outage would pay for all the earlier ones."""
+    declaration = with_stalled_put(store)
+    declaration.withdraw()
+    store.run(1)
+
+    with mock.patch.object(declaration, "wake_at", wraps=declaration.wake_at) as wake_at:
+        store.run(TTL)
+        store.due_in()
+    wake_at.assert_not_called()
