@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from coord import Client, Config
-from coord.recipes.config.schema import UNTYPED
+from coord.recipes.config.nodes import UNTYPED
 from coord.recipes.config.sources import BuiltConfig, Layers
 
 

@@ -19,8 +19,11 @@ from pathlib import PurePath
 from typing import Any, Final, Protocol
 
 from coord.recipes._base.views.frozen import FrozenDict
+from coord.recipes.config.encoding import json_values
 from coord.recipes.config.keys import Texts, changed_fields
-from coord.recipes.config.schema import Record, enclosing_paths, find_field, freeze, json_values, nest
+from coord.recipes.config.nodes import Record, find_field
+from coord.recipes.config.paths import enclosing_paths, nest
+from coord.recipes.config.values import freeze
 
 MAX_REPLACED: Final = 50
 """The most values that are replaced one by one. Each copies the dictionaries above it, so more are merged instead."""

@@ -8,7 +8,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from coord.recipes._base.names import check_text
-from coord.recipes.config.schema import Record, as_record, find_field, is_path_segment, parent_paths
+from coord.recipes.config.nodes import Record, find_field
+from coord.recipes.config.paths import is_path_segment, parent_paths
+from coord.recipes.config.values import as_record
 
 _Keys = Mapping[tuple[str, str], set[str]]
 """The spellings of each key, by the path of its parent and its name in lower case."""

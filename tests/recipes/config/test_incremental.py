@@ -21,7 +21,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import ConfigInvalid, UsageError
 from coord.ops import Delete, Put, Txn
-from coord.recipes.config import schema, sources
+from coord.recipes.config import flattening, sources
 from tests.recipes.config.stepped import Client, catch_up, config, stored
 from tests.support.direct_backend import Sandbox as Server
 
@@ -167,9 +167,9 @@ def test_only_changed_keys_are_decoded(
     write(client, {f"limits/t{number}": "[0]" for number in range(20)})
 
     with config(client, model) as subscriber:
-        decode = Mock(wraps=schema.decode_field)
+        decode = Mock(wraps=flattening.decode_field)
         monkeypatch.setattr(sources, "decode_field", decode)
-        monkeypatch.setattr(schema, "decode_field", decode)
+        monkeypatch.setattr(flattening, "decode_field", decode)
         write(client, change)
 
         assert catch_up(subscriber)

@@ -1,0 +1,156 @@
+"""Converts between the value of one field and its stored text.
+
+etcd stores strings, whereas fields are typed. Values are converted as follows:
+
+- String-like fields (`str`, `bytes`, and types parsed from strings, such as paths, dates and secrets) are stored
+  verbatim.
+- Every other value is stored as JSON: ``5``, ``true``, ``["a","b"]``, ``{"a":1}``. A value that is not valid JSON is
+  read as a string, so that ``etcdctl put /app/level debug`` needs no quotes. coord quotes strings that look like JSON
+  when it writes them.
+- ``null`` means None in nullable fields.
+
+A field whose type is a ``type`` alias is written as one JSON value, because coord 1.1 reads nothing else there. It is
+also read in the form of the type that the alias names.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Mapping, Set
+from typing import (
+    Any,
+    Final,
+)
+
+from coord._core.model import Default
+from coord.errors import ConfigInvalid, UsageError
+from coord.recipes.config.nodes import UNTYPED, BytesMode, Leaf, Node, Record, leaf_at
+from coord.recipes.config.rejections import describe_rejection
+from coord.recipes.config.type_info import (
+    adapter,
+    is_root_model,
+    is_text,
+)
+from coord.recipes.config.values import SCALARS, as_record
+
+
+def decode(text: str, leaf: Leaf) -> Any:
+    """Decode a stored string."""
+    if leaf.nullable and text == "null":
+        return None
+    if leaf.text:
+        return text
+
+    # A field that is known to be a string may be stored with or without quotes: a program that does not know its type
+    # quotes a string that looks like JSON, and stores None as null. Any other JSON, such as 1.10, is taken as text.
+    value = json_or_text(text)
+    expects_string = leaf.quoted or (leaf.like is not None and is_text(leaf.like))
+    if expects_string and not isinstance(value, str | None):
+        return text
+    return value
+
+
+def conform(value: Any, node: Node | None, path: str) -> Any:
+    """Convert a value to `node.like`, the type that the field's default implies if there is no model.
+
+    None and `DEFAULT` are always accepted. The fields of a model have no such type, and are left to the model.
+
+    Raises:
+        ConfigInvalid: If that is not possible.
+    """
+    if node is None or node.like is None or value is None or isinstance(value, Default):
+        return value
+
+    from pydantic import ValidationError
+
+    try:
+        value = adapter(node.like).validate_python(value)
+    except ValidationError as error:
+        if node.like == int | float:
+            reason = "Input should be a number"  # pydantic reports one error for each member of the union
+        else:
+            reason = describe_rejection(error, UNTYPED)
+        raise ConfigInvalid(f"{path}: {reason}") from None
+
+    if isinstance(node, Leaf):
+        return value
+    return {name: conform(entry, node.fields.get(name), f"{path}/{name}") for name, entry in value.items()}
+
+
+def json_or_text(text: str) -> Any:
+    """Parse a string as JSON, or return it unchanged if it is not valid JSON."""
+    try:
+        return _STRICT_JSON.decode(text)
+    except (ValueError, RecursionError):
+        return text
+
+
+def _refuse_constant(constant: str) -> Any:
+    raise ValueError(f"{constant} is not valid JSON")
+
+
+_STRICT_JSON: Final = json.JSONDecoder(parse_constant=_refuse_constant)
+
+
+def encode(value: Any, leaf: Leaf, path: str) -> str:
+    """Encode a value as a string; the inverse of `decode`. `path` names the field in errors.
+
+    Raises:
+        UsageError: If the value cannot be stored.
+    """
+    try:
+        plain = _to_json_types(value, leaf.bytes_mode)
+        # A string needs quotes only where it would otherwise be read back as JSON.
+        if isinstance(plain, str) and (leaf.text or json_or_text(plain) == plain):
+            text = plain
+        else:
+            text = json.dumps(plain, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        text.encode()  # fails for lone surrogates
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UsageError(f"{path}: the value cannot be stored as UTF-8 text or JSON: {error}") from error
+
+    if leaf.nullable and text == "null" and plain is not None:
+        raise UsageError(f"{path}: the string 'null' cannot be stored, because it stands for None in this field")
+    return text
+
+
+def json_values(values: Mapping[str, Any], schema: Record) -> dict[str, Any]:
+    """Convert values by path to the types that `json.dumps` accepts, or raise `ValueError`."""
+    return {
+        path: value if type(value) in SCALARS else _to_json_types(value, leaf_at(schema, path).bytes_mode)
+        for path, value in values.items()
+    }
+
+
+def _to_json_types(value: Any, bytes_mode: BytesMode) -> Any:
+    """Convert a value to the types that `json.dumps` accepts, including the contents of secrets."""
+    if value is None or type(value) in (str, bool, int, float):
+        return value
+
+    from pydantic_core import to_jsonable_python
+
+    return to_jsonable_python(_reveal(value), bytes_mode=bytes_mode, fallback=_text_of)
+
+
+def _text_of(value: Any) -> str:
+    """Convert a value that pydantic cannot serialize, provided that its class defines ``__str__``."""
+    kind: Any = type(value)
+    if kind.__str__ is object.__str__:
+        raise ValueError(f"{kind.__name__} cannot be converted to text")
+    return str(value)
+
+
+def _reveal(value: Any) -> Any:
+    """Unwrap models and secrets, because pydantic would mask secrets and omit excluded fields."""
+    if hasattr(value, "get_secret_value"):
+        return _reveal(value.get_secret_value())
+    if is_root_model(type(value)):
+        return _reveal(value.root)
+    if isinstance(value, (list, tuple, Set, deque)):
+        return [_reveal(element) for element in value]
+
+    record = as_record(value)
+    if record is None:
+        return value
+    return {name: _reveal(part) for name, part in record.items()}

@@ -1,0 +1,89 @@
+"""Builds the instance of a model from values by path. pydantic validates them as one JSON document."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import (
+    Any,
+)
+
+from coord._core.model import Default
+from coord.errors import ConfigInvalid, UsageError
+from coord.recipes.config.aliases import apply_aliases
+from coord.recipes.config.encoding import conform, json_values
+from coord.recipes.config.flattening import flatten
+from coord.recipes.config.nodes import Record, find_field
+from coord.recipes.config.paths import nest
+from coord.recipes.config.rejections import describe_error, without_input
+from coord.recipes.config.type_info import (
+    adapter,
+)
+from coord.recipes.config.values import freeze, value_at
+
+
+def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_json: bool = True) -> Any:
+    """Build a model instance with read-only containers from values by path.
+
+    Stored values are validated as JSON, so that a strict model accepts a string for a date or a list for a tuple.
+    Without `as_json`, or if a value has no JSON form, they are validated as Python objects in lax mode instead.
+
+    Raises:
+        ConfigInvalid: If the values do not match the model. The cause is the model's error, without its input.
+    """
+    if model is dict:
+        return freeze(nest(values))
+
+    if as_json:
+        try:
+            values = json_values(values, schema)
+        except ValueError:
+            as_json = False  # the application's defaults may contain any object
+    return validate_tree(model, schema, nest(values), as_json=as_json)
+
+
+def validate_tree(model: Any, schema: Record, tree: Mapping[str, Any], *, as_json: bool = True) -> Any:
+    """Like `build_model`, for values that are already nested, and converted if `as_json` is set."""
+    tree = apply_aliases(tree, schema)
+    try:
+        if schema.wraps_root and not tree:
+            return freeze(model())  # nothing is set, so the root's default applies
+        data = tree["root"] if schema.wraps_root else tree
+        if as_json:
+            return freeze(adapter(model).validate_json(json.dumps(data), by_name=True))
+        return freeze(adapter(model).validate_python(data, strict=False, by_name=True))
+    # Validators may raise any exception, and all of them mean that the values are invalid.
+    except Exception as error:  # noqa: BLE001 - chained as a copy
+        raise ConfigInvalid(describe_error(error)) from without_input(error)
+
+
+def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requested: Mapping[str, Any]) -> None:
+    """Verify that the `stored` values produce the same model instance as the `requested` ones.
+
+    Raises:
+        ConfigInvalid: If the values do not match the model.
+        UsageError: If a value would not survive a round trip, such as a date in an untyped field.
+    """
+    read_back = build_model(model, schema, stored)
+    requested = {path: value for path, value in requested.items() if path in stored and not isinstance(value, Default)}
+    if not requested:
+        return
+
+    # Build the instance that the caller meant, from its own objects instead of their stored form.
+    typed = {path: conform(value, find_field(schema, path), path) for path, value in requested.items()}
+    meant = build_model(model, schema, {**stored, **typed}, as_json=False)
+
+    actual_tree = nest(flatten(read_back, schema, lambda _: None))
+    expected_tree = nest(flatten(meant, schema, lambda _: None))
+    for path in requested:
+        actual = value_at(actual_tree, path)
+        expected = value_at(expected_tree, path)
+
+        # Two instances of a class without `__eq__` always differ, which proves nothing.
+        equals: object = type(actual).__eq__
+        incomparable = type(actual) is type(expected) and equals is object.__eq__
+        if actual != expected and not incomparable:
+            raise UsageError(
+                f"{path}: this {type(requested[path]).__name__} would be read back as a different value; "
+                "declare its exact type in the model, or use JSON types"
+            )

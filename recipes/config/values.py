@@ -1,0 +1,76 @@
+"""Reads and freezes nested values, whether they are mappings, dataclasses or pydantic models."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
+from typing import (
+    Any,
+    Final,
+)
+
+from coord.recipes._base.views.frozen import FrozenDict, FrozenList, FrozenSet
+from coord.recipes.config.type_info import (
+    is_pydantic,
+    is_root_model,
+)
+
+SCALARS: Final = frozenset({str, bool, int, float, type(None)})
+"""The types of most values. Testing for them first saves slower tests, which every change repeats for every field."""
+
+
+def as_record(value: Any) -> dict[str, Any] | None:
+    """Return the fields of a mapping, a dataclass or a pydantic model, or None for any other value."""
+    if type(value) in SCALARS:
+        return None
+    if isinstance(value, Mapping):
+        return dict(value)
+    if is_root_model(type(value)):
+        return as_record(value.root)
+    if is_pydantic(type(value)):
+        return {name: getattr(value, name) for name in type(value).model_fields} | (value.model_extra or {})
+    if is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name) for field in fields(value) if field.init}
+    return None
+
+
+def value_at(value: Any, path: str) -> Any:
+    """Return the part of a nested value at a path, or None if there is none."""
+    for name in path.split("/"):
+        record = value if type(value) is dict else as_record(value)  # `as_record` would copy it
+        value = (record or {}).get(name)
+    return value
+
+
+def only_scalars(entries: Mapping[str, Any]) -> bool:
+    """Return whether all entries are scalars. This is several times faster than a loop in Python."""
+    return SCALARS.issuperset(map(type, entries.values()))
+
+
+def freeze(value: Any) -> Any:
+    """Return a copy of the value in which plain dicts, lists and sets are read-only. Subclasses are left alone."""
+    kind = type(value)
+    if kind in SCALARS:
+        return value
+    if kind is dict and only_scalars(value):
+        return FrozenDict(value)
+    if kind is dict:
+        return FrozenDict({name: freeze(entry) for name, entry in value.items()})
+    if kind is list:
+        return FrozenList(map(freeze, value))
+    if kind is tuple:
+        return tuple(map(freeze, value))
+    if kind is set:
+        return FrozenSet(value)
+
+    # The class of a model may be frozen, so its fields are replaced without a normal assignment.
+    if is_pydantic(kind):
+        value = copy.copy(value)  # it may be a field's shared default
+        for attributes in (vars(value), value.model_extra or {}):
+            attributes.update(freeze(attributes))
+    elif is_dataclass(kind):
+        value = copy.copy(value)
+        for name, attribute in (as_record(value) or {}).items():
+            object.__setattr__(value, name, freeze(attribute))
+    return value
