@@ -9,8 +9,7 @@ etcd stores strings, whereas fields are typed. Values are converted as follows:
   when it writes them.
 - ``null`` means None in nullable fields.
 
-A field whose type is a ``type`` alias is written as one JSON value, because coord 1.1 reads nothing else there. It is
-also read in the form of the type that the alias names.
+A field whose type is a ``type`` alias may be stored as one JSON value, or in the form of the type that the alias names.
 """
 
 from __future__ import annotations
@@ -25,10 +24,12 @@ from typing import (
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes.config.nodes import UNTYPED, BytesMode, Leaf, Node, Record, leaf_at
+from coord.recipes.config.aliases import accepts_names, model_aliases
+from coord.recipes.config.nodes import UNTYPED, Leaf, Node, Record, leaf_at
 from coord.recipes.config.rejections import describe_rejection
 from coord.recipes.config.type_info import (
     adapter,
+    is_pydantic,
     is_root_model,
     is_text,
 )
@@ -100,7 +101,7 @@ def encode(value: Any, leaf: Leaf, path: str) -> str:
         UsageError: If the value cannot be stored.
     """
     try:
-        plain = _to_json_types(value, leaf.bytes_mode)
+        plain = _to_json_types(value, leaf)
         # A string needs quotes only where it would otherwise be read back as JSON.
         if isinstance(plain, str) and (leaf.text or json_or_text(plain) == plain):
             text = plain
@@ -118,19 +119,19 @@ def encode(value: Any, leaf: Leaf, path: str) -> str:
 def json_values(values: Mapping[str, Any], schema: Record) -> dict[str, Any]:
     """Convert values by path to the types that `json.dumps` accepts, or raise `ValueError`."""
     return {
-        path: value if type(value) in SCALARS else _to_json_types(value, leaf_at(schema, path).bytes_mode)
+        path: value if type(value) in SCALARS else _to_json_types(value, leaf_at(schema, path))
         for path, value in values.items()
     }
 
 
-def _to_json_types(value: Any, bytes_mode: BytesMode) -> Any:
+def _to_json_types(value: Any, leaf: Leaf) -> Any:
     """Convert a value to the types that `json.dumps` accepts, including the contents of secrets."""
     if value is None or type(value) in (str, bool, int, float):
         return value
 
     from pydantic_core import to_jsonable_python
 
-    return to_jsonable_python(_reveal(value), bytes_mode=bytes_mode, fallback=_text_of)
+    return to_jsonable_python(_reveal(value, leaf), bytes_mode=leaf.bytes_mode, fallback=_text_of)
 
 
 def _text_of(value: Any) -> str:
@@ -141,16 +142,21 @@ def _text_of(value: Any) -> str:
     return str(value)
 
 
-def _reveal(value: Any) -> Any:
+def _reveal(value: Any, leaf: Leaf) -> Any:
     """Unwrap models and secrets, because pydantic would mask secrets and omit excluded fields."""
     if hasattr(value, "get_secret_value"):
-        return _reveal(value.get_secret_value())
+        return _reveal(value.get_secret_value(), leaf)
     if is_root_model(type(value)):
-        return _reveal(value.root)
+        return _reveal(value.root, leaf)
     if isinstance(value, (list, tuple, Set, deque)):
-        return [_reveal(element) for element in value]
+        return [_reveal(element, leaf) for element in value]
 
     record = as_record(value)
     if record is None:
         return value
-    return {name: _reveal(part) for name, part in record.items()}
+
+    kind = type(value)
+    if leaf.by_alias and is_pydantic(kind) and not accepts_names(kind):
+        aliases = {name: words[0] for name, words in model_aliases(kind).items() if words}
+        record = {aliases.get(name, name): part for name, part in record.items()}
+    return {name: _reveal(part, leaf) for name, part in record.items()}

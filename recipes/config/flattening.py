@@ -1,4 +1,7 @@
-"""Splits documents and stored texts into the values of single fields, by path."""
+"""Splits documents and stored texts into the values of single fields, by path.
+
+The paths that go in may contain aliases. Those that come out consist of names.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,14 @@ from typing import (
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
+from coord.recipes.config.aliases import Spelled, in_reading_order, named_path, named_value, precedence, spelled_in
 from coord.recipes.config.encoding import conform, decode, json_or_text
-from coord.recipes.config.nodes import Leaf, Node, Record, find_field
+from coord.recipes.config.nodes import UNTYPED, Leaf, Node, Record, find_field
 from coord.recipes.config.paths import join_path
 from coord.recipes.config.type_info import (
     is_root_model,
 )
+from coord.recipes.config.unions import Part, union_above
 from coord.recipes.config.values import as_record
 
 OnUnknownField = Callable[[str], None]
@@ -38,29 +43,50 @@ def flatten(value: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str,
 
 def _flatten(value: Any, node: Node | None, path: str, *, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
     """Return the values at and below `path`. `node` is the schema of that field, and `schema` that of the model."""
+    named = named_path(schema, path)
     if node is None:
         on_unknown(path)
-        return {}
+        return {named: value} if reaches_model(schema, path) else {}
     if isinstance(node, Leaf) or isinstance(value, Default):  # DEFAULT removes a field of any kind
-        return {path: value}
+        return {named: value}
 
     # A map is one value, unless it is the whole model.
     parts = as_record(value)
     if node.is_map and path:
-        return {path: value if parts is None else parts}
+        return {named: value if parts is None else parts}
 
     if parts is None:
-        if value is None and node.nullable:
-            return {path: None}
+        if (value is None and node.nullable) or reaches_model(schema, path):
+            return {named: value}
         raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar")
     if not parts and path:  # an empty nested model would otherwise leave no trace
-        return {path: {}}
+        return {named: {}}
+
+    children = [(join_path(path, name), part) for name, part in parts.items()]
+    if node.has_spellings:
+        children.sort(key=lambda child: precedence(schema, child[0]), reverse=True)  # the last one wins
 
     values: dict[str, Any] = {}
-    for name, part in parts.items():
-        below = join_path(path, name)
-        values |= _flatten(part, find_field(schema, below), below, schema=schema, on_unknown=on_unknown)
+    for below, part in children:
+        child = find_field(schema, named_path(schema, below))
+        values |= _flatten(part, child, below, schema=schema, on_unknown=on_unknown)
     return values
+
+
+def reaches_model(schema: Record, path: str) -> bool:
+    """Return whether a path is at or below an alias in a model that receives unknown fields.
+
+    coord 1.6 took such an alias for an unknown field. It stored the values without types, and passed all of them to
+    pydantic, which may understand more than the schema does. That data must stay readable.
+    """
+    return schema.has_spellings and find_field(schema, path) is UNTYPED
+
+
+def with_names(values: dict[str, Any], schema: Record) -> dict[str, Any]:
+    """Replace the aliases inside the maps among these values, so that a path can override a field of an entry."""
+    if not schema.has_spellings:
+        return values
+    return {path: named_value(value, find_field(schema, path)) for path, value in values.items()}
 
 
 def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
@@ -72,15 +98,17 @@ def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknow
         ConfigInvalid: If a stored string is not valid for its field.
     """
     values: dict[str, Any] = {}
-    for path in sorted(texts):  # a record comes before its fields
+    for path in in_reading_order(schema, texts):
         values |= decode_field(path, texts[path], schema, on_unknown)
     return values
 
 
 def decode_field(path: str, text: str, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
     """Like `decode_fields`, for one stored string."""
-    node = find_field(schema, path)
-    if node is None:
+    named = named_path(schema, path)
+    node = find_field(schema, named)
+    is_part = node is None and union_above(schema, named) is not None
+    if node is None and not is_part and not reaches_model(schema, path):
         on_unknown(path)
         return {}
 
@@ -90,11 +118,26 @@ def decode_field(path: str, text: str, schema: Record, on_unknown: OnUnknownFiel
     except UnicodeEncodeError:
         raise ConfigInvalid(f"{path} is not UTF-8 text") from None
 
-    if isinstance(node, Leaf):
+    if is_part:
+        return {named: Part(text)}
+
+    has_quotes = named != path and text.startswith('"') and reaches_model(schema, path)
+    if isinstance(node, Leaf) and not has_quotes:
         value = decode(text, node)
     else:
         value = json_or_text(text)
+
     try:
-        return _flatten(conform(value, node, path), node, path, schema=schema, on_unknown=on_unknown)
+        values = _flatten(conform(value, node, path), node, path, schema=schema, on_unknown=on_unknown)
     except UsageError as error:
         raise ConfigInvalid(f"{path}: {error}") from error
+    return with_names(values, schema)
+
+
+def spelled_in_texts(texts: Mapping[str, str], schema: Record) -> Spelled:
+    """Like `spelled_in`, for stored strings."""
+    if not schema.has_spellings:
+        return {}
+
+    objects = {path: json_or_text(text) if "{" in text else None for path, text in sorted(texts.items())}
+    return spelled_in(objects, schema)

@@ -19,6 +19,7 @@ from pathlib import PurePath
 from typing import Any, Final, Protocol
 
 from coord.recipes._base.views.frozen import FrozenDict
+from coord.recipes.config.aliases import in_reading_order, named_path
 from coord.recipes.config.encoding import json_values
 from coord.recipes.config.keys import Texts, changed_fields
 from coord.recipes.config.nodes import Record, find_field
@@ -98,11 +99,12 @@ def _only_replaces_values(last: Document, texts: Texts, changed: Sequence[str], 
 
     for path in changed:
         is_added_or_deleted = path not in last.texts or path not in texts
-        if is_added_or_deleted or path in last.enclosing:
+        named = named_path(schema, path)
+        if is_added_or_deleted or named in last.enclosing:
             return False
 
         # A key that is not a field sets no value, and the object of a nested model may set any number of them.
-        node = find_field(schema, path)
+        node = find_field(schema, named)
         if node is None or (isinstance(node, Record) and not node.is_map):
             return False
     return True
@@ -122,7 +124,7 @@ def _replaced(
 
 
 def _merged(texts: Texts, decoded: _Decoded, sources: Sources) -> Document | None:
-    stored = _values_of(decoded, sorted(texts))  # the key of a field comes after, and overrides, an object above it
+    stored = _values_of(decoded, in_reading_order(sources.schema, texts))
     merged, origins = sources.merge(stored)
     values = _shareable(merged, sources)
     if values is None:
@@ -131,7 +133,9 @@ def _merged(texts: Texts, decoded: _Decoded, sources: Sources) -> Document | Non
     tree = nest(values)
     if sources.model is dict:
         tree = freeze(tree)
-    return Document(texts=texts, decoded=decoded, tree=tree, origins=origins, enclosing=enclosing_paths(values))
+
+    enclosing = enclosing_paths(origins)  # unlike the values, they include the keys below unions
+    return Document(texts=texts, decoded=decoded, tree=tree, origins=origins, enclosing=enclosing)
 
 
 def _values_of(decoded: _Decoded, keys: Sequence[str]) -> dict[str, Any]:

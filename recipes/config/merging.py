@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coord.errors import ConfigInvalid
-from coord.recipes.config.flattening import flatten
-from coord.recipes.config.nodes import Record, find_field
-from coord.recipes.config.paths import enclosing_paths, parent_paths
+from coord.errors import ConfigInvalid, UsageError
+from coord.recipes.config.aliases import Spelled, named_path, respell, spelled_in, without_repeats
+from coord.recipes.config.encoding import json_or_text, json_values
+from coord.recipes.config.flattening import decode_fields, flatten, spelled_in_texts, with_names
+from coord.recipes.config.nodes import Leaf, Record, find_field, leaf_at
+from coord.recipes.config.paths import enclosing_paths, is_path_segment, nest, parent_paths
 from coord.recipes.config.rejections import without_input
-from coord.recipes.config.values import as_record
+from coord.recipes.config.unions import Part, check_member, choose_member, union_above
+from coord.recipes.config.values import as_record, given_fields
 
 MODEL_ORIGIN: Final = "model"
 STORED_ORIGIN: Final = "etcd"
@@ -19,10 +24,34 @@ STORED_ORIGIN: Final = "etcd"
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """The values of some fields by path, and the name of their source."""
+    """The values of some fields by path, the name of their source, and how it spells the fields with aliases."""
 
     origin: str
     values: Mapping[str, Any]
+    spelled: Spelled = field(default_factory=dict)
+
+
+def spelled_in_layers(layers: Iterable[Layer]) -> Spelled:
+    """Return how each field is spelled by the highest layer that spells it."""
+    return {path: word for layer in layers for path, word in layer.spelled.items()}
+
+
+def merge_layers(
+    layers: Sequence[Layer], schema: Record, warn: Callable[[str], None]
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Lay the layers, lowest first, over the model's defaults. Return the value and the source of each field, by path.
+
+    Raises:
+        ConfigInvalid: If a default cannot be created, or the keys below a union do not fit it.
+    """
+    # Only the stacked values show which maps and nested models are partly set, and need their defaults below.
+    values, origins = _stack(layers, schema)
+    if defaults := _enclosing_defaults(values, schema):
+        values, origins = _stack((*defaults, *layers), schema)
+
+    if Part in map(type, values.values()):
+        _join_parts(values, origins, layers, schema, warn)
+    return values, origins
 
 
 def _stack(layers: Iterable[Layer], schema: Record) -> tuple[dict[str, Any], dict[str, str]]:
@@ -46,9 +75,12 @@ def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any], schema: Re
         node = find_field(schema, path)
         return layer[path] is None or not isinstance(node, Record) or node.is_map
 
+    def takes_parts(path: str, value: Any) -> bool:
+        return isinstance(value, dict | Part) or leaf_at(schema, path).members is not None
+
     hidden = []
     for path, value in below.items():
-        scalar_gets_parts = path in with_parts and not isinstance(value, dict)
+        scalar_gets_parts = path in with_parts and not takes_parts(path, value)
         if scalar_gets_parts or any(parent in layer and replaces_whole(parent) for parent in parent_paths(path)):
             hidden.append(path)
     return hidden
@@ -65,30 +97,132 @@ def _enclosing_defaults(values: Mapping[str, Any], schema: Record) -> list[Layer
     layers = []
     for path in sorted(enclosing_paths(values) - values.keys(), reverse=True):
         node = find_field(schema, path)
-        if not isinstance(node, Record) or node.default is None:
+        if node is None or node.default is None:
             continue
 
         try:
-            given = _given_fields(node.default())
-            layers.append(Layer(MODEL_ORIGIN, flatten({path: given}, schema, lambda _: None)))
+            # A union needs the instance, whose class says which member it is.
+            given = given_fields(node.default()) if isinstance(node, Record) else node.default()
+            defaults = flatten({path: given}, schema, lambda _: None)
         except Exception as error:  # noqa: BLE001 - a default factory may raise anything
             cause = without_input(error)
             raise ConfigInvalid(f"{path}: its default cannot be created: {cause!r}") from cause
+        layers.append(Layer(MODEL_ORIGIN, with_names(defaults, schema)))
     return layers
 
 
-def _given_fields(default: Any) -> dict[str, Any]:
-    """Return the entries of a map, or the fields in which an instance differs from the defaults of its class."""
-    values = as_record(default) or {}
-    if is_dataclass(default):
-        return {
-            declared.name: values[declared.name]
-            for declared in fields(default)
-            if values.get(declared.name, declared.default) is not declared.default
-        }
+# --- Keys below a union, which are merged like a small configuration with one member as its model
 
-    # pydantic records which fields were passed. A map has no such record, and that of a `RootModel` names only `root`.
-    given = getattr(default, "model_fields_set", None)
-    if given is None or hasattr(default, "root"):
-        return values
-    return {name: value for name, value in values.items() if name in given}
+
+def _join_parts(
+    values: dict[str, Any],
+    origins: dict[str, str],
+    layers: Sequence[Layer],
+    schema: Record,
+    warn: Callable[[str], None],
+) -> None:
+    """Replace the parts among the stacked values with one value for each union."""
+    unions: defaultdict[str, list[str]] = defaultdict(list)
+    for path, value in values.items():
+        if isinstance(value, Part) and (union := union_above(schema, path)):
+            unions[union].append(path)
+
+    for union, paths in unions.items():
+        base, base_origin = _whole_value(union, values, origins)
+        is_scalar = as_record(base) is None
+
+        parts: dict[str, dict[str, Part]] = {layer.origin: {} for layer in layers}
+        for path in paths:
+            part = values.pop(path)
+            if is_scalar and origins[path] == base_origin:
+                warn(f"{path!r} is ignored, because it is below a field that has a single value")
+            else:
+                parts[origins[path]][path.removeprefix(union + "/")] = part
+
+        above = [Layer(origin, given) for origin, given in parts.items() if given]
+        if above:
+            values[union] = _union_value(union, leaf_at(schema, union), base, above, warn)
+            origins[union] = above[-1].origin
+
+
+def _whole_value(path: str, values: Mapping[str, Any], origins: Mapping[str, str]) -> tuple[Any, str | None]:
+    """Return the value at a path, which may be inside a map, or else the scalar above it. Also return its source."""
+    holder = next((candidate for candidate in (path, *parent_paths(path)) if candidate in values), None)
+    if holder is None:
+        return None, None
+
+    value = values[holder]
+    for name in path.removeprefix(holder).split("/")[1:]:
+        record = value if isinstance(value, dict) else as_record(value)
+        if record is None:
+            break
+        if name not in record:
+            return None, None
+        value = record[name]
+    return value, origins[holder]
+
+
+def _union_value(path: str, union: Leaf, base: Any, above: Sequence[Layer], warn: Callable[[str], None]) -> Any:
+    """Return the value of a union, as pydantic should receive it. `above` has the parts that override `base`."""
+
+    def warn_inside(message: str) -> None:
+        warn(f"in {path!r}, {message}")
+
+    assert union.members is not None
+    members = union.members()
+    if base is None and union.default is not None:  # a map that is set as a whole has hidden it
+        base = union.default()
+
+    parts = {below: part for layer in above for below, part in layer.values.items()}
+    candidates, inherited = choose_member(members, base, parts, warn_inside)
+    member = candidates[0]
+
+    try:
+        layers = [_inherited_layer(inherited, member)]
+        layers += [_decoded_layer(layer, member, warn_inside) for layer in above]
+        values, _ = merge_layers(layers, member, warn_inside)
+        with suppress(ValueError):  # a default may contain any object
+            values = json_values(values, member)
+        tree = nest(values)
+    except ConfigInvalid as error:
+        raise ConfigInvalid(f"{path}/{error}") from error
+
+    # The keys of a map may be numbers or contain slashes. No path leads to those entries.
+    tree |= {key: entry for key, entry in inherited.items() if not is_path_segment(key) and str(key) not in tree}
+    value = respell(tree, member, spelled_in_layers(layers), by_name=False, in_map=True)
+    check_member(path, value, candidates, members)
+    return value
+
+
+def _inherited_layer(inherited: Mapping[str, Any], member: Record) -> Layer:
+    """Return the layer below the parts. Nothing is dropped, since pydantic would receive all of it without them."""
+    values: dict[str, Any] = {}
+    for name in filter(is_path_segment, inherited):
+        whole = {named_path(member, name): inherited[name]}
+        unknown: list[str] = []
+        try:
+            split = flatten({name: inherited[name]}, member, unknown.append)
+        except (ConfigInvalid, UsageError):
+            split = whole
+        values |= whole if unknown else split
+    return Layer(MODEL_ORIGIN, with_names(values, member), spelled_in(inherited, member))
+
+
+def _decoded_layer(parts: Layer, member: Record, warn: Callable[[str], None]) -> Layer:
+    """Decode parts with the types of a member. pydantic also receives those that the member does not declare."""
+
+    def warn_unknown(path: str) -> None:
+        warn(f"{path!r} is not a field of the selected member")
+
+    texts = without_repeats(member, {path: part.text for path, part in parts.values.items()}, warn)
+    values = decode_fields(texts, member, warn_unknown)
+    for path, text in texts.items():
+        named = named_path(member, path)
+        is_undeclared = member.closed and named.partition("/")[0] not in member.fields
+        is_outermost = texts.keys().isdisjoint(parent_paths(path))  # a stray key below a scalar could not be nested
+
+        # A writer that does not know the type quotes a string that looks like JSON.
+        has_quotes = text.startswith('"') and leaf_at(member, named).text
+        if (is_undeclared and is_outermost) or has_quotes:
+            values[named] = json_or_text(text)
+    return Layer(parts.origin, values, spelled_in_texts(texts, member))

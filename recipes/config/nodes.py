@@ -31,6 +31,11 @@ class Leaf:
         secret: True if the value is or contains a secret type.
         like: The type of the field's default, if there is no model.
         quoted: True for a string that is written as JSON, but may also be stored as plain text.
+        by_alias: True if the models in the value must be written with their aliases; see `Record.blocks_by_name`.
+        literals: The values of a `Literal`.
+        members: Returns those of its types that have fields or entries, if any do; see unions.py. It is a function
+            because a model may contain itself.
+        default: As in `Record`, if it has members.
     """
 
     text: bool = False
@@ -39,6 +44,10 @@ class Leaf:
     secret: bool = False
     like: Any = None
     quoted: bool = False
+    by_alias: bool = False
+    literals: tuple[Any, ...] = field(default=(), compare=False)
+    members: Callable[[], list[Record]] | None = field(default=None, compare=False)
+    default: Callable[[], Any] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +56,12 @@ class Record:
 
     Attributes:
         fields: The declared fields by name.
-        aliases: Names under which the model expects a field, where they differ from the field's name.
+        kind: The class that declares them.
+        aliases: The first alias of each field that has any.
+        spellings: The name of a field followed by its aliases, under each of these words; see aliases.py.
+        has_spellings: True if this record or one below it has any.
+        accepts_names: True if the model itself is configured to accept names in place of aliases.
+        blocks_by_name: True if pydantic's option `by_name` reaches neither this model nor those inside it.
         closed: True if unknown fields are dropped, False if they are passed to the model.
         nullable: True if it may be None, which is stored as ``null`` at its own key.
         wraps_root: True for a `RootModel` of a single value, which is stored as the field ``root``.
@@ -56,11 +70,16 @@ class Record:
         bytes_mode: How the model encodes bytes in such a map.
         like: `dict` if there is no model and the field's default is a mapping.
         default: Returns the value that the enclosing model gives this field by default.
-        via_alias: True if its type is a ``type`` alias. Keys below it are read, but not written.
+        via_alias: True if its type is a ``type`` alias. An object in a source then replaces the whole value.
     """
 
     fields: Mapping[str, Node] = field(default_factory=dict)
+    kind: Any = None
     aliases: Mapping[str, str] = field(default_factory=dict)
+    spellings: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    has_spellings: bool = field(init=False)
+    accepts_names: bool = False
+    blocks_by_name: bool = False
     closed: bool = False
     nullable: bool = False
     wraps_root: bool = False
@@ -70,6 +89,10 @@ class Record:
     like: Any = None
     default: Callable[[], Any] | None = None
     via_alias: bool = False
+
+    def __post_init__(self) -> None:
+        below = (node.has_spellings for node in (*self.fields.values(), self.entries) if isinstance(node, Record))
+        object.__setattr__(self, "has_spellings", bool(self.spellings) or any(below))
 
 
 Node = Leaf | Record

@@ -77,6 +77,6 @@ def _declared_path(location: tuple[int | str, ...], node: Node) -> str:
         return ""
 
     for name, child in node.fields.items():
-        if location[0] in (name, node.aliases.get(name)):
+        if location[0] in (name, node.aliases.get(name), *node.spellings.get(name, ())):
             return f"{name}/{_declared_path(location[1:], child)}".removesuffix("/")
     return ""

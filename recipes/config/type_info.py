@@ -50,17 +50,37 @@ def adapter(model: Any) -> TypeAdapter[Any]:
 
 
 def is_pydantic(kind: Any) -> bool:
+    """Return whether a type is a pydantic model, without importing pydantic."""
     return isinstance(kind, type) and hasattr(kind, "model_validate")
 
 
+def has_fields(kind: Any) -> bool:
+    """Return whether a type is a pydantic model, a dataclass or a TypedDict."""
+    # `typing.is_typeddict` does not recognize the TypedDict of typing_extensions.
+    return isinstance(kind, type) and (is_pydantic(kind) or is_dataclass(kind) or hasattr(kind, "__required_keys__"))
+
+
+def is_mapping(kind: Any) -> bool:
+    """Return whether a type is a mapping, with or without arguments."""
+    origin = get_origin(kind) or kind
+    return isinstance(origin, type) and issubclass(origin, Mapping)
+
+
+def declared_fields(model: Any) -> Any:
+    """Return the fields of a pydantic model. Until it is rebuilt, a type that is defined after it is only a name."""
+    model.model_rebuild(raise_errors=False)
+    return model.model_fields
+
+
 def is_root_model(kind: Any) -> bool:
+    """Return whether a type is a pydantic `RootModel`."""
     return getattr(kind, "__pydantic_root_model__", False)
 
 
 def root_type(kind: Any) -> Any:
     """Return the type that a `RootModel` wraps, or any other type unchanged."""
     if is_root_model(kind):
-        return strip_annotations(kind.model_fields["root"].annotation)
+        return strip_annotations(declared_fields(kind)["root"].annotation)
     return kind
 
 

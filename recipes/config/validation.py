@@ -10,7 +10,7 @@ from typing import (
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes.config.aliases import apply_aliases
+from coord.recipes.config.aliases import Spelled, respell
 from coord.recipes.config.encoding import conform, json_values
 from coord.recipes.config.flattening import flatten
 from coord.recipes.config.nodes import Record, find_field
@@ -22,7 +22,9 @@ from coord.recipes.config.type_info import (
 from coord.recipes.config.values import freeze, value_at
 
 
-def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_json: bool = True) -> Any:
+def build_model(
+    model: Any, schema: Record, values: Mapping[str, Any], spelled: Spelled, *, as_json: bool = True
+) -> Any:
     """Build a model instance with read-only containers from values by path.
 
     Stored values are validated as JSON, so that a strict model accepts a string for a date or a list for a tuple.
@@ -39,12 +41,14 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
             values = json_values(values, schema)
         except ValueError:
             as_json = False  # the application's defaults may contain any object
-    return validate_tree(model, schema, nest(values), as_json=as_json)
+    return validate_tree(model, schema, nest(values), spelled, as_json=as_json)
 
 
-def validate_tree(model: Any, schema: Record, tree: Mapping[str, Any], *, as_json: bool = True) -> Any:
+def validate_tree(
+    model: Any, schema: Record, tree: Mapping[str, Any], spelled: Spelled, *, as_json: bool = True
+) -> Any:
     """Like `build_model`, for values that are already nested, and converted if `as_json` is set."""
-    tree = apply_aliases(tree, schema)
+    tree = respell(tree, schema, spelled)
     try:
         if schema.wraps_root and not tree:
             return freeze(model())  # nothing is set, so the root's default applies
@@ -57,21 +61,23 @@ def validate_tree(model: Any, schema: Record, tree: Mapping[str, Any], *, as_jso
         raise ConfigInvalid(describe_error(error)) from without_input(error)
 
 
-def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requested: Mapping[str, Any]) -> None:
+def check_round_trip(
+    model: Any, schema: Record, stored: Mapping[str, Any], requested: Mapping[str, Any], spelled: Spelled
+) -> None:
     """Verify that the `stored` values produce the same model instance as the `requested` ones.
 
     Raises:
         ConfigInvalid: If the values do not match the model.
         UsageError: If a value would not survive a round trip, such as a date in an untyped field.
     """
-    read_back = build_model(model, schema, stored)
+    read_back = build_model(model, schema, stored, spelled)
     requested = {path: value for path, value in requested.items() if path in stored and not isinstance(value, Default)}
     if not requested:
         return
 
     # Build the instance that the caller meant, from its own objects instead of their stored form.
     typed = {path: conform(value, find_field(schema, path), path) for path, value in requested.items()}
-    meant = build_model(model, schema, {**stored, **typed}, as_json=False)
+    meant = build_model(model, schema, {**stored, **typed}, spelled, as_json=False)
 
     actual_tree = nest(flatten(read_back, schema, lambda _: None))
     expected_tree = nest(flatten(meant, schema, lambda _: None))

@@ -35,6 +35,23 @@ def as_record(value: Any) -> dict[str, Any] | None:
     return None
 
 
+def given_fields(default: Any) -> dict[str, Any]:
+    """Return the entries of a map, or the fields in which an instance differs from the defaults of its class."""
+    values = as_record(default) or {}
+    if is_dataclass(default):
+        return {
+            declared.name: values[declared.name]
+            for declared in fields(default)
+            if values.get(declared.name, declared.default) is not declared.default
+        }
+
+    # pydantic records which fields were passed. A map has no such record, and that of a `RootModel` names only `root`.
+    given = getattr(default, "model_fields_set", None)
+    if given is None or hasattr(default, "root"):
+        return values
+    return {name: value for name, value in values.items() if name in given}
+
+
 def value_at(value: Any, path: str) -> Any:
     """Return the part of a nested value at a path, or None if there is none."""
     for name in path.split("/"):

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from coord.recipes._base.names import check_text
+from coord.recipes.config.aliases import named_path
 from coord.recipes.config.nodes import Record, find_field
 from coord.recipes.config.paths import is_path_segment, parent_paths
 from coord.recipes.config.values import as_record
@@ -38,20 +39,30 @@ def read_variables(prefix: str, schema: Record, layers: Iterable[Mapping[str, An
 def _path_of(words: list[str], schema: Record, keys: _Keys) -> str:
     """Return the path that the words of a variable's name refer to. A declared field comes before any other key."""
     names: list[str] = []
+    records = [schema]
     for word in words:
-        parent = "/".join(names)
+        parent = named_path(schema, "/".join(names))
         spellings = keys.get((parent, word.lower()), set())
-        names.append(_declared_name(word, parent, schema) or _key_name(word, spellings))
+        name = _declared_name(word, records) or _key_name(word, spellings)
+
+        names.append(name)
+        records = [inner for record in records for inner in _records_at(record, name)]
     return "/".join(names)
 
 
-def _declared_name(word: str, parent: str, schema: Record) -> str | None:
-    """Return the model's field that a word names in any case, or None if there is none."""
-    node = find_field(schema, parent) if parent else schema
-    if not isinstance(node, Record) or node.like is not None:  # without a model, the fields are keys of the defaults
-        return None
+def _records_at(record: Record, name: str) -> list[Record]:
+    """Return the nested model or the map in a field, or the members of its union."""
+    node = find_field(record, named_path(record, name))
+    if isinstance(node, Record):
+        return [node]
+    return node.members() if node and node.members else []
 
-    return next((name for name in node.fields if name.lower() == word.lower()), None)
+
+def _declared_name(word: str, records: list[Record]) -> str | None:
+    """Return the name, or else the alias, of a model's field that matches a word in any case."""
+    models = [record for record in records if record.like is None]  # the fields of the others are keys of the defaults
+    declared = (name for model in models for name in (*model.fields, *model.spellings))
+    return next((name for name in declared if name.lower() == word.lower()), None)
 
 
 def _key_name(word: str, spellings: set[str]) -> str:

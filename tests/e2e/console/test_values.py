@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from typing import Literal
 
 import pytest
-from pydantic import BaseModel, Secret, SecretStr
+from pydantic import BaseModel, Field, Secret, SecretStr
 
 import coord
 from coord.console.masking import MASK, Values, address
-from coord.console.schemas import SchemaIndex
+from coord.console.schemas import SCHEMAS, SchemaIndex
 from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import PAGES, add_dead_job
 from tests.support.waiting import until
@@ -184,3 +184,16 @@ def test_addresses_lose_only_their_passwords():
         assert address(given) == given.replace("p@/ss", MASK)
     for given in ("host:1", "ssh://ana@host:1", "unix:///run/a@b"):
         assert address(given) == given
+
+
+def test_a_secret_is_recognized_under_its_alias(coord_client):
+    class Login(BaseModel):
+        api_key: SecretStr = Field(default=SecretStr(""), alias="apiKey")
+
+    index = SchemaIndex()
+    with coord_client.config("/app/", Login):
+        until(lambda: coord_client.range(SCHEMAS, prefix=True).items, "the schema is published")
+        for item in coord_client.range(SCHEMAS, prefix=True).items:
+            index.add(item)
+
+    assert index.is_secret(b"/app/apiKey")

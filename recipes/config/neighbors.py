@@ -1,0 +1,67 @@
+"""Refuses an update whose first key in a section would reset the other fields there.
+
+pydantic ignores the default of a section that has any value, so merging.py reproduces that default. It cannot do so
+for an instance of a subclass, a factory that uses other fields, or a validator that converts a value each time.
+
+To find out, a field is assigned the value that it already has. With a new value, a validator may rightly change others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from coord._core.model import Default
+from coord.errors import ConfigInvalid, UsageError
+from coord.recipes.config.aliases import named_path
+from coord.recipes.config.encoding import json_values
+from coord.recipes.config.paths import enclosing_paths
+from coord.recipes.config.sources import Layers
+from coord.recipes.config.values import as_record, value_at
+
+
+def check_neighbors(layers: Layers, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
+    """Raise `UsageError` if assigning the requested values on top of `texts` would reset other fields."""
+    assigned = [path for path, value in requested.items() if not isinstance(value, Default)]
+    added = [path for path in assigned if "/" in path and path not in texts]
+    if layers.model is dict or not added:
+        return
+
+    stored_sections = {named_path(layers.schema, path) for path in enclosing_paths(texts)}
+    first_keys = [path for path in added if path.rpartition("/")[0] not in stored_sections]
+    if not first_keys:
+        return
+
+    try:
+        changed = _changed_by_storing(first_keys, layers, texts)
+    except (ConfigInvalid, ValueError):
+        return  # there is nothing to compare
+
+    if reset := sorted(changed - requested.keys() - enclosing_paths(requested)):
+        raise UsageError(f"{', '.join(reset)} would lose the default value; assign these fields in the same update")
+
+
+def _changed_by_storing(paths: list[str], layers: Layers, texts: Mapping[str, str]) -> set[str]:
+    """Return the fields around the paths that change if one path in each section is assigned its present value."""
+    sections = enclosing_paths(paths)
+    old = _fields_in(layers.build(texts).value, sections)
+    samples = {path.rpartition("/")[0]: path for path in paths if path in old}
+    present = {path: old[path] for path in samples.values()}
+    if not present:
+        return set()
+
+    # Two instances reveal the defaults that differ every time, such as a random ID.
+    new = _fields_in(layers.build_unshared(texts, present).value, sections)
+    again = _fields_in(layers.build_unshared(texts, present).value, sections)
+    suspects = [path for path in old if old[path] != new.get(path) and new.get(path) == again.get(path)]
+
+    # A dataclass does not convert its arguments, so a string may merely have become a path.
+    old_json = json_values({path: old[path] for path in suspects}, layers.schema)
+    new_json = json_values({path: new.get(path) for path in suspects}, layers.schema)
+    return {path for path in suspects if old_json[path] != new_json[path]}
+
+
+def _fields_in(instance: Any, sections: Iterable[str]) -> dict[str, Any]:
+    """Return the fields of some nested models or maps, by path."""
+    records = {section: as_record(value_at(instance, section)) or {} for section in sections}
+    return {f"{section}/{name}": value for section, record in records.items() for name, value in record.items()}
