@@ -20,7 +20,7 @@ from coord.recipes.config.type_info import (
     is_root_model,
 )
 from coord.recipes.config.unions import Part, union_above
-from coord.recipes.config.values import as_record
+from coord.recipes.config.values import SCALARS, as_record
 
 OnUnknownField = Callable[[str], None]
 """Called with the path of each value that is not a field of the model."""
@@ -127,8 +127,12 @@ def decode_field(path: str, text: str, schema: Record, on_unknown: OnUnknownFiel
     else:
         value = json_or_text(text)
 
+    value = conform(value, node, path)
+    if type(value) in SCALARS and (node is UNTYPED or isinstance(node, Leaf)):
+        return {named: value}  # most keys end here, and a new reader decodes all of them
+
     try:
-        values = _flatten(conform(value, node, path), node, path, schema=schema, on_unknown=on_unknown)
+        values = _flatten(value, node, path, schema=schema, on_unknown=on_unknown)
     except UsageError as error:
         raise ConfigInvalid(f"{path}: {error}") from error
     return with_names(values, schema)
