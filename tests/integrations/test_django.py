@@ -3,6 +3,9 @@
 `check_server` is the system check, which returns a list of warnings. `coord_client` makes a running server the default.
 """
 
+import sys
+from typing import TYPE_CHECKING
+
 import pytest
 from django.conf import settings
 from django.test import RequestFactory, override_settings
@@ -11,6 +14,9 @@ import coord
 import coord.integrations.django
 from coord.integrations.django import LeaderCommand, LockMiddleware, uses_database
 from coord.integrations.django.apps import CoordConfig, check_server
+
+if TYPE_CHECKING:
+    from coord import Leadership
 
 if not settings.configured:
     settings.configure()
@@ -76,6 +82,15 @@ def test_a_command_leads_the_election_of_its_name(coord_client, sigterm):
             return f"{leader.name} {options['day']}"
 
     assert Command().handle(day="monday") == "shop.remind monday"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations immediately")
+def test_a_command_may_import_its_annotations_only_for_type_checkers(coord_client, sigterm):
+    class Command(LeaderCommand):
+        def handle_leader(self, leader: Leadership, *args, **options):
+            return "done"
+
+    assert Command().handle() == "done"
 
 
 async def coroutine_function(*args, **options):
