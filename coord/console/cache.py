@@ -20,7 +20,7 @@ _MAX_ENTRIES: Final = 256
 
 @dataclass(slots=True)
 class _Entry:
-    """The outcome of the latest read of one name. `task` is the next read, while that is in progress."""
+    """The outcome of the latest read of one name. `task` is that read, or the next one."""
 
     task: asyncio.Task[None] | None = None
     version: Hashable = None
@@ -28,6 +28,11 @@ class _Entry:
     error: Exception | None = None
     finished: float = -_MAX_AGE
     duration: float = 0.0
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether a read is in progress. An eager task may be done before it is assigned, so it cannot reset `task`."""
+        return self.task is not None and not self.task.done()
 
 
 class ReadCache:
@@ -54,13 +59,13 @@ class ReadCache:
         age = time.monotonic() - entry.finished
         outdated = entry.version != version or age >= _MAX_AGE or entry.error is not None
         throttled = entry.duration > PATIENCE and age < entry.duration * _IDLE_FACTOR and entry.error is None
-        if entry.task is None and outdated and not throttled:
+        if not entry.is_reading and outdated and not throttled:
             entry.task = asyncio.create_task(self._refresh(entry, read, version))
             self._tasks.add(entry.task)
             entry.task.add_done_callback(self._tasks.discard)
 
         # Wait for the new result only if the previous read was fast.
-        if entry.task is not None and entry.duration <= PATIENCE:
+        if entry.task is not None and entry.is_reading and entry.duration <= PATIENCE:
             await asyncio.wait([entry.task], timeout=PATIENCE)
 
         if entry.error is not None:
@@ -77,7 +82,6 @@ class ReadCache:
         except Exception as error:  # noqa: BLE001 - raised by get()
             entry.error = error
 
-        entry.task = None
         entry.version = version
         entry.finished = time.monotonic()
         entry.duration = entry.finished - started
