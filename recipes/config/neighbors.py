@@ -1,7 +1,8 @@
-"""Refuses an update whose first key in a section would reset the other fields there.
+"""Refuses an update that would reset fields that it does not name.
 
-pydantic ignores the default of a section that has any value, so merging.py reproduces that default. It cannot do so
-for an instance of a subclass, a factory that uses other fields, or a validator that converts a value each time.
+- pydantic ignores the default of a section that has any value, so merging.py reproduces that default. It cannot do so
+  for an instance of a subclass, a factory that uses other fields, or a validator that converts a value each time.
+- A union is stored as one value, which a mapping with only some of its fields would replace.
 
 To find out, a field is assigned the value that it already has. With a new value, a validator may rightly change others.
 """
@@ -13,18 +14,31 @@ from typing import Any
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes.config.aliases import named_path
+from coord.recipes.config.aliases import named_path, respell, spellings_of
 from coord.recipes.config.encoding import json_values
-from coord.recipes.config.paths import enclosing_paths
+from coord.recipes.config.flattening import flatten
+from coord.recipes.config.nodes import Record, leaf_at
+from coord.recipes.config.paths import enclosing_paths, nest, parent_paths
 from coord.recipes.config.sources import Layers
-from coord.recipes.config.values import as_record, value_at
+from coord.recipes.config.unions import members_of
+from coord.recipes.config.update import without_paths
+from coord.recipes.config.values import as_record, given_fields, value_at
 
 
 def check_neighbors(layers: Layers, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
     """Raise `UsageError` if assigning the requested values on top of `texts` would reset other fields."""
+    if layers.model is not dict:
+        _check_first_keys(layers, texts, requested)
+        _check_unions(layers, texts, requested)
+
+
+# --- The first key in a section
+
+
+def _check_first_keys(layers: Layers, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
     assigned = [path for path, value in requested.items() if not isinstance(value, Default)]
     added = [path for path in assigned if "/" in path and path not in texts]
-    if layers.model is dict or not added:
+    if not added:
         return
 
     stored_sections = {named_path(layers.schema, path) for path in enclosing_paths(texts)}
@@ -65,3 +79,50 @@ def _fields_in(instance: Any, sections: Iterable[str]) -> dict[str, Any]:
     """Return the fields of some nested models or maps, by path."""
     records = {section: as_record(value_at(instance, section)) or {} for section in sections}
     return {f"{section}/{name}": value for section, record in records.items() for name, value in record.items()}
+
+
+# --- A mapping for a union
+
+
+def _check_unions(layers: Layers, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
+    for path, value in requested.items():
+        if not isinstance(value, Mapping) or not (members := leaf_at(layers.schema, path).members):
+            continue
+
+        try:
+            lost = _lost_by_replacing(path, value, members(), layers, texts)
+        except (ConfigInvalid, UsageError, ValueError):
+            continue  # there is nothing to compare
+
+        if lost:
+            raise UsageError(
+                f"{path} is replaced as a whole, and would lose its {', '.join(lost)}; "
+                "give all of its fields, or assign an instance"
+            )
+
+
+def _lost_by_replacing(
+    path: str, mapping: Mapping[str, Any], members: list[Record], layers: Layers, texts: Mapping[str, str]
+) -> list[str]:
+    """Return what the model at `path` loses if it keeps only the fields that a mapping names."""
+    models = {member.kind: member for member in members_of(mapping, members) if member.kind is not None}
+    if not models:
+        return []
+
+    old = value_at(layers.build(texts).value, path)
+    member = next((models[kind] for kind in type(old).__mro__ if kind in models), None)
+    if member is None:  # the caller means another member
+        return []
+
+    named = flatten(mapping, member, lambda _: None)
+    present = nest({field: value_at(old, field) for field in named})
+    assigned = {path: respell(present, member, {}, by_name=False)}
+    other_texts = without_paths(texts, spellings_of(layers.schema, path))
+    new = value_at(layers.build_unshared(other_texts, assigned).value, path)
+    if type(new) not in type(old).__mro__:
+        return [f"type {type(old).__name__}"]
+
+    # The defaults of its own class still apply, and may be random. Those of a subclass are lost.
+    given = flatten(given_fields(old) if type(new) is type(old) else old, member, lambda _: None)
+    unnamed = [field for field in given if named.keys().isdisjoint((field, *parent_paths(field)))]
+    return [field for field in unnamed if value_at(old, field) != value_at(new, field)]

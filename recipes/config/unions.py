@@ -40,12 +40,12 @@ def choose_member(
     members: Sequence[Record], base: Any, parts: Mapping[str, Part], warn: Callable[[str], None]
 ) -> tuple[list[Record], dict[str, Any]]:
     """Return the members that the parts may describe, and the fields that they inherit from the value below them."""
-    described = _members_of(parts, members)
+    described = members_of(parts, members)
     base_fields = as_record(base)
     if base_fields is None:
         return described, {}
 
-    present = _members_of(base, members) or described
+    present = members_of(base, members) or described
     if unchanged := [member for member in described if member in present]:
         # pydantic recognizes the member by its tag, or else by the fields that the others lack.
         marks = [name for name in base_fields if _is_tag(str(name), members)]
@@ -62,7 +62,7 @@ def choose_member(
     return described, {name: value for name, value in base_fields.items() if _declares(described[0], str(name))}
 
 
-def _members_of(value: Any, members: Sequence[Record]) -> list[Record]:
+def members_of(value: Any, members: Sequence[Record]) -> list[Record]:
     """Return the members that a value may be: an instance, or a mapping whose keys may be paths."""
     if len(members) == 1:
         return list(members)

@@ -16,7 +16,18 @@ import coord
 from coord.errors import ConfigInvalid, UsageError
 from coord.testing.server import FaultyServer
 from tests.recipes.config.models import build, layers
-from tests.recipes.config.shapes import SHAPES, Forbidding, Pool, Postgres, Shape, Sqlite, model_with
+from tests.recipes.config.shapes import (
+    SHAPES,
+    Cloud,
+    Forbidding,
+    OwnInit,
+    Pool,
+    Postgres,
+    Shape,
+    Sqlite,
+    Tagged,
+    model_with,
+)
 from tests.support.cli import run_cli
 from tests.support.waiting import until
 
@@ -213,6 +224,39 @@ def test_an_emptied_object_does_not_hide_the_default(routes: Routes, port: objec
     config.update_stored({"mainDb": '{"mainDb":{"port":1}}'})
 
     assert config.update({"main_db/main_db/port": port}).new.main_db.main_db.password == "real"
+
+
+# --- A mapping for a union
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "mapping", "lost"),
+    [
+        (model_with(Postgres | Sqlite, Postgres(password="real")), {}, {"port": 3}, "password"),
+        (model_with(Postgres | Sqlite, Production()), {}, {"port": 3}, "password"),
+        (model_with(Postgres | Sqlite), {"mainDb/password": "real"}, {"port": 3}, "password"),
+        (model_with(Postgres | Sqlite, Sqlite()), {}, {"timeout": 3}, "type Sqlite"),
+        (model_with(Tagged, Cloud(), OwnInit), {"mainDb/hostName": "a"}, {"kind": "cloud", "maxSize": 3}, "host_name"),
+    ],
+)
+def test_a_mapping_that_would_reset_part_of_a_union_is_refused(
+    routes: Routes, model: Any, stored: dict[str, str], mapping: dict[str, Any], lost: str
+) -> None:
+    config = routes.config(model)
+    config.update_stored(stored)
+
+    with pytest.raises(UsageError, match=f"would lose its {lost};"):
+        config.update({"main_db": mapping})
+    assert config.stored().texts == stored
+
+
+def test_a_union_accepts_all_given_fields_an_instance_or_another_member(routes: Routes) -> None:
+    config = routes.config(model_with(Deriving | Sqlite, Deriving(password="real")))
+    mapping = {"password": "new", "port": 1, "id": uuid.uuid4()}
+
+    assert config.update({"main_db": mapping}).new.main_db.admin_port == 2
+    assert config.update({"main_db": Deriving()}).new.main_db.password == ""
+    assert config.update({"main_db": {"path": "a.db"}}).new.main_db == Sqlite(path="a.db")
 
 
 # --- The order of classes
