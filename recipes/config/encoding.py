@@ -17,22 +17,14 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Mapping, Set
-from typing import (
-    Any,
-    Final,
-)
+from typing import Any, Final
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
 from coord.recipes.config.aliases import accepts_names, model_aliases
 from coord.recipes.config.nodes import UNTYPED, Leaf, Node, Record, leaf_at
 from coord.recipes.config.rejections import describe_rejection
-from coord.recipes.config.type_info import (
-    adapter,
-    is_pydantic,
-    is_root_model,
-    is_text,
-)
+from coord.recipes.config.type_info import adapter, is_pydantic, is_root_model, is_text
 from coord.recipes.config.values import SCALARS, as_record
 
 

@@ -6,9 +6,7 @@ The paths that go in may contain aliases. Those that come out consist of names.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import (
-    Any,
-)
+from typing import Any
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
@@ -16,9 +14,7 @@ from coord.recipes.config.aliases import Spelled, in_reading_order, named_path, 
 from coord.recipes.config.encoding import conform, decode, json_or_text
 from coord.recipes.config.nodes import UNTYPED, Leaf, Node, Record, find_field
 from coord.recipes.config.paths import join_path
-from coord.recipes.config.type_info import (
-    is_root_model,
-)
+from coord.recipes.config.type_info import is_root_model
 from coord.recipes.config.unions import Part, union_above
 from coord.recipes.config.values import SCALARS, as_record
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import (
-    Any,
-)
+from typing import Any
 
 from coord.errors import ConfigInvalid, UsageError
 

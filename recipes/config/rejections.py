@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import (
-    Any,
-    Final,
-    get_args,
-)
+from typing import Any, Final, get_args
 
 from coord.errors import ConfigInvalid
 from coord.recipes.config.nodes import Node, Record

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import (
-    Any,
-)
+from typing import Any
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
@@ -16,9 +14,7 @@ from coord.recipes.config.flattening import flatten
 from coord.recipes.config.nodes import Record, find_field
 from coord.recipes.config.paths import nest
 from coord.recipes.config.rejections import describe_error, without_input
-from coord.recipes.config.type_info import (
-    adapter,
-)
+from coord.recipes.config.type_info import adapter
 from coord.recipes.config.values import freeze, value_at
 
 

@@ -5,16 +5,10 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
-from typing import (
-    Any,
-    Final,
-)
+from typing import Any, Final
 
 from coord.recipes._base.views.frozen import FrozenDict, FrozenList, FrozenSet
-from coord.recipes.config.type_info import (
-    is_pydantic,
-    is_root_model,
-)
+from coord.recipes.config.type_info import is_pydantic, is_root_model
 
 SCALARS: Final = frozenset({str, bool, int, float, type(None)})
 """The types of most values. Testing for them first saves slower tests, which every change repeats for every field."""
