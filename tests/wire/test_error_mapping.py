@@ -7,6 +7,7 @@ the user gets. The statuses in `WITHOUT_EFFECT` show that the request was not ap
 
 from __future__ import annotations
 
+import copy
 import pickle
 
 import pytest
@@ -203,3 +204,21 @@ def test_every_error_keeps_its_notes_and_facts_when_pickled() -> None:
 
         assert (type(back), str(back), vars(back)) == (kind, str(error), vars(error))
         assert back.__notes__ == ["a note"]
+
+        copy.copy(error).add_note("only for the copy")
+        assert error.__notes__ == ["a note"]
+
+
+def test_an_error_that_version_1_6_pickled_can_be_loaded() -> None:
+    error = pickle.loads(b"ccoord.errors\n_rebuild\n(ccoord.errors\nLockLost\nVlost\n(dVname\nVstock\nstR.")
+    assert (type(error), str(error), error.name) == (errors.LockLost, "lost", "stock")
+
+
+class OrderFailed(errors.CoordError):
+    def __init__(self, message: str, *, order: int) -> None:
+        super().__init__(message, order=order)
+
+
+def test_a_subclass_with_a_required_fact_can_be_pickled() -> None:
+    error = OrderFailed("failed", order=7)
+    assert pickle.loads(pickle.dumps(error)).facts == {"order": 7}
