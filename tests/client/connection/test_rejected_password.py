@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -69,6 +70,23 @@ def test_only_a_changed_password_is_sent_during_the_pause(
 
         assert sent == ["old", "typo", "new"]
         assert client._backend._reset_detector.monitor.outage is None
+
+
+def test_metrics_and_other_processes_see_only_the_public_class(root: coord.Client, tmp_path: Path) -> None:
+    file = tmp_path / "password"
+    file.write_text("old")
+
+    with coord.connect(root.endpoints, user="shop", password=file, timeout=PATIENCE) as client:
+        client.get("stock")
+        root.auth.change_password("shop", "new")
+        with pytest.raises(AuthenticationFailed) as raised:
+            client.get("stock")
+
+    assert raised.type.__name__ == "AuthenticationFailed"
+
+    _, loaded = pickle.loads(pickle.dumps((raised.type, raised.value)))  # Celery's pool sends the class too
+    assert type(loaded) is AuthenticationFailed
+    assert loaded.facts == raised.value.facts
 
 
 def test_the_pause_ends_after_a_while_or_with_a_login() -> None:
