@@ -12,7 +12,7 @@ import pytest
 import coord
 from coord._client.connection.login import REJECTED_PAUSE_SECONDS, Login
 from coord._wire import methods
-from coord.errors import AuthenticationFailed
+from coord.errors import AuthenticationFailed, CallTimeout
 from coord.testing.server import FaultyServer
 from tests.support.both_apis import Api
 from tests.support.waiting import PATIENCE
@@ -87,6 +87,22 @@ def test_metrics_and_other_processes_see_only_the_public_class(root: coord.Clien
     _, loaded = pickle.loads(pickle.dumps((raised.type, raised.value)))  # Celery's pool sends the class too
     assert type(loaded) is AuthenticationFailed
     assert loaded.facts == raised.value.facts
+
+
+def test_a_call_without_time_for_a_new_token_times_out(
+    api: Api, root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`AuthenticationFailed` would end a loop, although its password is right."""
+    with api.connect(root.endpoints, user="shop", password="old", timeout=PATIENCE) as client:
+        api.run(client.get("stock"))
+        root.auth.change_password("shop", "old")  # invalidates the token
+
+        with monkeypatch.context() as patch:
+            patch.setattr("coord._client.connection.retry.TIME_LEFT_MINIMUM", PATIENCE)
+            with pytest.raises(CallTimeout):
+                api.run(client.put("stock", "1"))
+
+        assert api.run(client.get("stock")) is None
 
 
 def test_the_pause_ends_after_a_while_or_with_a_login() -> None:
