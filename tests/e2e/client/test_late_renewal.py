@@ -10,16 +10,21 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+from apscheduler.schedulers.background import BackgroundScheduler
+from celery import Celery
 
 import coord
+from coord._client.history import chunks
+from coord._client.history.recorder import Recorder
 from coord._core.coroutines import run_blocking
 from coord._core.log_queue import log_queue
 from coord.errors import AuthenticationFailed, CertificateError, ClosedError
+from coord.integrations import apscheduler, celery
 from tests.conftest import make_server
 from tests.support.authority import Authority
 from tests.support.both_apis import APIS, as_async, as_callback, connect, iterate, next_item, on_loop, resolve, sleep
@@ -87,6 +92,26 @@ async def start_loops(client: Any, running: set[str]) -> None:
     await resolve(client.election("boss", ttl=TTL).leader_only(as_callback(lead)).start())
 
 
+def start_thread(loop: Callable[[], object]) -> None:
+    """Run a blocking loop until its client is closed."""
+
+    def run() -> None:
+        with suppress(ClosedError, StopIteration):
+            loop()
+
+    threading.Thread(target=run, daemon=True).start()
+
+
+def run_beat(running: set[str]) -> None:
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.update(beat_schedule={"often": {"task": "beat", "schedule": 0.5}}, coord_beat_ttl=TTL)
+
+    beat = celery.Scheduler(app, max_interval=0.5)
+    beat.send_task = lambda name, *_, **__: running.add(name)
+    while True:
+        time.sleep(max(0, beat.tick()))
+
+
 class Application:
     """Every loop, view and endless iterator of a client. `root` gives them something to do."""
 
@@ -126,6 +151,24 @@ class Application:
 
         roles = client.election("role", ttl=TTL).transitions(interval=0.2)
         self._follow("transitions", roles, counts=lambda role: role.leader)
+
+    @contextmanager
+    def run_schedulers(self) -> Iterator[None]:
+        self._parts |= {"apscheduler", "beat"}
+        scheduler = BackgroundScheduler()
+        scheduler.add_job(lambda: self._running.add("apscheduler"), "interval", seconds=0.5)
+
+        with coord.use_as_default(self._client):
+            start_thread(lambda: run_beat(self._running))
+            apscheduler.lead(scheduler, "jobs", ttl=TTL).start()
+            try:
+                yield
+            finally:
+                scheduler.shutdown()
+
+    async def start_recorder(self) -> None:
+        start_thread(Recorder(self._client, max_size=1_000_000, log=print).run)
+        self._follow("recorder", await self._open(self._client.watch(chunks.RECENT, prefix=True)))
 
     async def check_that_all_parts_work(self) -> None:
         self._running.clear()
@@ -204,6 +247,7 @@ def test_loops_and_views_resume_after_the_renewal(
     *,
     fault: str,
     api: str,
+    server_kind: str,
     server: ServerProcess,
     root: coord.Client,
     authority: Authority,
@@ -232,9 +276,19 @@ def test_loops_and_views_resume_after_the_renewal(
         return sum("will resume" in line and fault in line for line in caplog.messages)
 
     async def main() -> None:
-        async with as_async(connect(server.endpoint, timeout=PATIENCE, **settings)) as client:
+        async with (
+            as_async(connect(server.endpoint, timeout=PATIENCE, **settings)) as client,
+            AsyncExitStack() as stack,
+        ):
             application = Application(client, root)
             await application.start()
+
+            # These exist only for the blocking client, and the bundled server needs no recorder.
+            if not on_loop():
+                stack.enter_context(application.run_schedulers())
+                if server_kind.startswith("etcd"):
+                    await application.start_recorder()
+
             await application.check_that_all_parts_work()
 
             await reject()
