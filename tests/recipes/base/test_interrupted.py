@@ -124,6 +124,8 @@ class Handler:
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
     """The test decides when its background tasks run."""
 
+    running = True  # it is also the handle of those tasks, which finish only after `stop` has returned
+
     def __init__(self, sandbox: Sandbox, recipe: str = "", number: int = 1) -> None:
         super().__init__(sandbox, number)
         sandbox.clients.append(self)
