@@ -25,9 +25,10 @@ def ann_is_locked() -> bool:
 
 @pytest.mark.parametrize("recipe", ["lock", "once", "unique"])
 def test_an_argument_that_may_have_shifted_must_be_a_keyword(coord_client: coord.Client, recipe: str) -> None:
+    per_account: Callable[[object], Callable[..., None]] = getattr(coord_client, recipe)("accounts/{account}")
     charged = []
 
-    @getattr(coord_client, recipe)("accounts/{account}")
+    @per_account
     @with_session_first
     def charge(session: str, account: str, amount: int) -> None:
         charged.append(account)
