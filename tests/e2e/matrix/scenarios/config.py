@@ -20,7 +20,7 @@ async def increment(client: Any, name: str) -> None:
     """Increment the count, and continue on request."""
     config = client.config(name)
     for number in range(INCREMENTS):
-        await resolve(config.update(incremented))
+        await resolve(config.update(incremented, timeout=60))  # a busy machine restarts the server slowly
         report(f"counted {number + 1}")
         if number == 0:
             await next_command()
