@@ -128,3 +128,22 @@ def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled(
 
     asyncio.run(main())
     assert calls == ["kept"]
+
+
+async def test_a_post_from_a_finalizer_wakes_a_task_that_is_about_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Creating the future can start a garbage collection, in which a dropped watch posts to its stream's mailbox."""
+    mailbox = AsyncMailbox()
+    loop = asyncio.get_running_loop()
+
+    def collect_and_create_future() -> asyncio.Future[object]:
+        monkeypatch.undo()
+        mailbox.post()
+        return loop.create_future()
+
+    monkeypatch.setattr(loop, "create_future", collect_and_create_future)
+    waiting = asyncio.create_task(mailbox.wait())
+    for _ in range(5):
+        await asyncio.sleep(0)
+
+    assert waiting.done()
+    assert waiting.result()
