@@ -42,6 +42,9 @@ class BrokenBackend:
     async def txn(self, *_: Any, **__: Any) -> Any:
         raise self.error
 
+    def for_guards(self) -> BrokenBackend:
+        return self
+
 
 def raised(work: Any) -> CoordError:
     with pytest.raises(CoordError) as caught:
