@@ -1,4 +1,4 @@
-"""Recipes in which processes wait for each other. Each file has both the algorithm and the public class.
+"""Recipes in which processes wait for each other. Each recipe's file has both the algorithm and the public class.
 
 Start with `barrier.py`.
 
@@ -8,4 +8,5 @@ Start with `barrier.py`.
     double_barrier   N parties enter a block together, and leave it together
     latch            waiters are released when a count reaches zero
     event            a flag that can be set, cleared and waited for
+    branches         lets simultaneous callers of a barrier or latch change its count without taking turns
 """

@@ -60,3 +60,12 @@ async def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix
         assert await barrier.is_broken()
         keys = [item.key for item in stored(client)]
         assert keys == [b"coord/cyclic-barriers/step/round"]
+
+
+async def test_parties_that_arrive_together_get_distinct_indexes(server: ServerProcess, prefix: bytes) -> None:
+    """With the largest barrier, an arrival has the most branches that a server must accept."""
+    async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
+        barrier = client.barrier("step", parties=100, timeout=PATIENCE)
+        indexes = await asyncio.gather(*(barrier.wait() for _ in range(100)))
+
+    assert sorted(indexes) == list(range(100))

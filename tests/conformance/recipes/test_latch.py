@@ -7,6 +7,7 @@ except those that name processes.
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -42,3 +43,17 @@ def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> Non
 
     expected_keys = [b"coord/latches/ready/count", b"coord/latches/ready/done"]
     until(lambda: [item.key for item in stored(client)] == expected_keys, "no call is left")
+
+
+async def test_simultaneous_calls_return_what_consecutive_ones_would(endpoint: str, prefix: bytes) -> None:
+    amounts = [1, 1, 2, 3, 50] * 6
+    count = sum(amounts)
+
+    async with coord.aio.connect(endpoint, namespace=prefix, timeout=PATIENCE) as client:
+        latch = client.latch("ready", count)
+        results = await asyncio.gather(*(latch.count_down(amount) for amount in amounts))
+        assert await latch.wait(timeout=PATIENCE)
+
+    for result, amount in sorted(zip(results, amounts, strict=True), reverse=True):
+        count -= amount
+        assert result == count
