@@ -8,18 +8,18 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants import election, limits, lock, queue, queue_outcomes
+from tests.simulation.recipes.mutants import barriers, election, limits, lock, queue, queue_outcomes
 
 pytestmark = pytest.mark.parametrize(
     "mutant",
-    [*lock.MUTANTS, *election.MUTANTS, *queue.MUTANTS, *queue_outcomes.MUTANTS, *limits.MUTANTS],
+    [*lock.MUTANTS, *election.MUTANTS, *queue.MUTANTS, *queue_outcomes.MUTANTS, *limits.MUTANTS, *barriers.MUTANTS],
     ids=lambda mutant: mutant.name,
 )
 
 
 def test_the_bug_is_found(mutant: proof.Mutant) -> None:
     """With the bug patched in, one of the seeds must break an invariant with the symptom that the mutant names."""
-    proof.is_found(mutant, seeds=6000)
+    proof.is_found(mutant, seeds=500 if mutant in barriers.MUTANTS else 6000)
 
 
 def test_without_the_bug_the_same_runs_are_clean(mutant: proof.Mutant) -> None:
