@@ -1,9 +1,9 @@
-"""The server's password changes before the client's. `tests/e2e/client/test_late_renewal.py` has the loops."""
+"""The server and the client disagree on the password. `tests/e2e/client/test_late_renewal.py` has the loops."""
 
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +19,8 @@ from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
-def root() -> Iterator[coord.Client]:
-    """The administrator of a server whose user "shop" has the password "old"."""
+def secured() -> Iterator[FaultyServer]:
+    """A server whose user "shop" has the password "old"."""
     with FaultyServer(bcrypt_cost=4) as server:
         auth = server.direct.auth
         auth.add_role("root")
@@ -28,19 +28,27 @@ def root() -> Iterator[coord.Client]:
             auth.add_user(name, "old")
             auth.grant_role(name, "root")
         auth.enable()
-
-        with coord.connect(server.url, user="root", password="old", timeout=PATIENCE) as client:
-            yield client
+        yield server
 
 
-def record_logins(client: Any, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return a list that receives each password that the client sends."""
+@pytest.fixture
+def root(secured: FaultyServer) -> Iterator[coord.Client]:
+    """The administrator of that server."""
+    with coord.connect(secured.url, user="root", password="old", timeout=PATIENCE) as client:
+        yield client
+
+
+def record_logins(
+    client: Any, monkeypatch: pytest.MonkeyPatch, before: Callable[[str], None] = lambda _: None
+) -> list[str]:
+    """Return a list that receives each password that the client sends. `before` is called with the password first."""
     sent: list[str] = []
     connection = client._backend._connection
     exchange = connection._exchange
 
     def record(pool: object, method: object, request: Any, *arguments: object) -> Any:
         if method is methods.AUTHENTICATE:
+            before(request.password)
             sent.append(request.password)
         return exchange(pool, method, request, *arguments)
 
@@ -70,6 +78,78 @@ def test_only_a_changed_password_is_sent_during_the_pause(
 
         assert sent == ["old", "typo", "new"]
         assert client._backend._reset_detector.monitor.outage is None
+
+
+def test_a_new_connection_knows_the_accepted_password(api: Api, secured: FaultyServer, tmp_path: Path) -> None:
+    """The file has changed, but the server has not. Like the probe after an outage, a first lock opens a connection."""
+    file = tmp_path / "password"
+    file.write_text("old")
+
+    with api.connect(secured.url, user="shop", password=file, timeout=PATIENCE) as client:
+        api.run(client.get("stock"))
+        file.write_text("new")
+
+        guard = api.run(client.lock("stock").acquire(timeout=PATIENCE))
+        api.run(guard.release())
+
+
+def test_a_new_connection_respects_the_pause(root: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each read of `client.health` may open a connection, and each login costs the server a slow hash."""
+    monkeypatch.setattr("coord._client.connection.login.REJECTED_PAUSE_SECONDS", 3600)
+
+    with coord.connect(root.endpoints, user="shop", password=lambda: "old", timeout=PATIENCE) as client:
+        client.get("stock")
+        root.auth.change_password("shop", "new")
+        with pytest.raises(AuthenticationFailed):
+            client.get("stock")
+
+        # If the connection for leases sent the password now, the lock would be acquired.
+        root.auth.change_password("shop", "old")
+        with pytest.raises(AuthenticationFailed):
+            client.lock("stock").acquire(timeout=PATIENCE)
+
+
+def test_the_server_changes_between_the_two_attempts_of_a_login(
+    root: coord.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both passwords are rejected. Pausing the new one would also stop the renewal of leases."""
+    monkeypatch.setattr("coord._client.connection.login.REJECTED_PAUSE_SECONDS", 3600)
+    file = tmp_path / "password"
+    file.write_text("old")
+
+    def change_before_second_attempt(password: str) -> None:
+        if password == "old":
+            root.auth.change_password("shop", "new")
+
+    with coord.connect(root.endpoints, user="shop", password=file, timeout=PATIENCE) as client:
+        client.get("stock")
+        file.write_text("new")
+        root.auth.change_password("shop", "old")  # invalidates the token
+        sent = record_logins(client, monkeypatch, before=change_before_second_attempt)
+
+        with pytest.raises(AuthenticationFailed):
+            client.get("stock")
+        client.get("stock")
+
+    assert sent == ["new", "old", "new"]
+
+
+def test_a_wait_whose_watch_cannot_log_in_is_no_ordinary_timeout(
+    root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The password changes between the wait's read and its watch. False would claim that the event is not set."""
+    with coord.connect(root.endpoints, user="shop", password=lambda: "old", timeout=PATIENCE) as client:
+        client.get("stock")
+        watch = client._backend.watch
+
+        def change_and_watch(*arguments: Any, **options: Any) -> Any:
+            root.auth.change_password("shop", "new")
+            root.event("migrated").set()
+            return watch(*arguments, **options)
+
+        monkeypatch.setattr(client._backend, "watch", change_and_watch)
+        with pytest.raises(CallTimeout):
+            client.event("migrated").wait(timeout=3)
 
 
 def test_metrics_and_other_processes_see_only_the_public_class(root: coord.Client, tmp_path: Path) -> None:
