@@ -43,6 +43,45 @@ def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Cl
     until(lambda: not client.lock_graph("shop/").locks, "all locks are released")
 
 
+def test_threads_with_the_same_name_are_not_a_deadlock(client: coord.Client) -> None:
+    """AnyIO gives one name to all threads that run FastAPI's plain endpoints."""
+    finished = threading.Event()
+
+    def handle_request() -> None:
+        threading.current_thread().name = "AnyIO worker thread"
+        with client.lock("stock"):
+            finished.wait(PATIENCE)
+
+    joins = [in_thread(handle_request) for _ in range(2)]
+    until(lambda: client.lock_graph("stock").waits(), "the second thread waits")
+    graph = client.lock_graph("stock")
+    finished.set()
+    for join in joins:
+        join()
+
+    assert graph.cycles() == []
+
+
+async def test_of_tasks_with_the_same_name_only_one_that_waits_for_itself_is_a_deadlock(
+    client: coord.Client, endpoint: str, prefix: bytes
+) -> None:
+    """Two tasks take turns on one lock, and a third acquires another lock twice."""
+    async with coord.aio.connect(endpoint, namespace=prefix) as own, asyncio.TaskGroup() as group:
+
+        async def hold(first: str, second: str) -> None:
+            async with own.lock(first), own.lock(second):
+                await asyncio.Event().wait()
+
+        pairs = [("shop/a", "shop/b"), ("shop/a", "shop/b"), ("shop/twice", "shop/twice")]
+        tasks = [group.create_task(hold(*pair), name="request") for pair in pairs]
+        await asyncio.to_thread(until, lambda: len(client.lock_graph("shop/").waits()) == 2, "two tasks wait")
+        graph = client.lock_graph("shop/")
+        for task in tasks:
+            task.cancel()
+
+    assert [wait.name for cycle in graph.cycles() for wait in cycle] == ["shop/twice"]
+
+
 def test_leader_loops_of_one_process_are_not_a_deadlock(client: coord.Client) -> None:
     """coord gives their threads the same name, and the second waits for the first."""
     lead = client.election("boss").leader_only(lambda leader: leader.ended.wait())
