@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import ssl
 import subprocess
 from collections.abc import Sequence
@@ -75,10 +74,15 @@ class Cert:
 
     def with_sha1(self) -> Cert:
         """Re-sign the certificate with the openssl command, because cryptography refuses to use SHA-1."""
+        subject = f"/CN={ALLOWED_CN}"
+        request = subprocess.check_output(["openssl", "req", "-new", "-key", self.key_file, "-subj", subject])
+        hosts = self.file.with_suffix(".ext")
+        hosts.write_text("subjectAltName=IP:127.0.0.1,DNS:localhost")
+
+        # `req` cannot sign with a CA in LibreSSL, which is the openssl of macOS.
         signing = ("-sha1", "-CA", self.issuer.file, "-CAkey", self.issuer.key_file, "-set_serial", "7")
-        request = ("req", "-new", "-key", self.key_file, "-subj", f"/CN={ALLOWED_CN}", "-config", os.devnull)
-        hosts = ("-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost")
-        self.file.write_bytes(subprocess.check_output(["openssl", *request, *hosts, *signing]))
+        signed = subprocess.check_output(["openssl", "x509", "-req", *signing, "-extfile", hosts], input=request)
+        self.file.write_bytes(signed)
         return self
 
     def context(self, protocol: Any) -> ssl.SSLContext:

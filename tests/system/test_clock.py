@@ -15,11 +15,10 @@ from coord._core import clock
 def test_the_lease_clock_keeps_running_while_the_machine_is_suspended() -> None:
     """Otherwise a holder would still trust its lock after resuming.
 
-    A test cannot suspend the machine, so this checks that the clock is CLOCK_BOOTTIME, which counts the time in
-    suspension.
+    A test cannot suspend the machine, so this checks that the clock is the one that counts the time in suspension.
     """
-    # Always true under the marker; type checkers need it.
-    if sys.platform == "linux":
-        assert isinstance(clock.now, partial)
-        assert clock.now.func == time.clock_gettime
-        assert clock.now.args == (time.CLOCK_BOOTTIME,)
+    name = "CLOCK_BOOTTIME" if sys.platform == "linux" else "CLOCK_MONOTONIC"
+
+    assert isinstance(clock.now, partial)
+    assert clock.now.func == time.clock_gettime
+    assert clock.now.args == (getattr(time, name),)

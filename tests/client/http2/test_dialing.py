@@ -1,7 +1,7 @@
 """Name lookup and connecting, in blocking code and asyncio.
 
 `dialled(address)` connects and returns the socket; its tests run with both transports. `port` listens on 127.0.0.1
-only, so 127.0.0.2 refuses connections. `names` replaces DNS with the records in `names.found`, and blocks the lookup of
+only, so ::1 refuses connections. `names` replaces DNS with the records in `names.found`, and blocks the lookup of
 slow.test until `names.release` is set.
 
 `Address.look(box)` returns the resolved addresses, or None while the lookup is running. It wakes `box` at the end.
@@ -101,25 +101,25 @@ def test_connect(dialled: Dial, port: int) -> None:
 
 
 def test_a_host_whose_first_address_does_not_answer(dialled: Dial, port: int, names: FakeResolver) -> None:
-    names.found["host.test"] = ["127.0.0.2", "127.0.0.1"]
+    names.found["host.test"] = ["::1", "127.0.0.1"]
     with dialled(f"host.test:{port}") as connection:
         assert connection.getpeername() == ("127.0.0.1", port)
 
 
-def test_a_unix_socket(dialled: Dial, tmp_path: Path) -> None:
+def test_a_unix_socket(dialled: Dial, socket_directory: Path) -> None:
     with pytest.raises(OSError, match="No such file") as caught:
-        dialled(f"unix:{tmp_path}/s")
+        dialled(f"unix:{socket_directory}/s")
     assert reason(caught.value) == "No such file or directory"
 
     with socket.socket(socket.AF_UNIX) as listening:
-        listening.bind(f"{tmp_path}/s")
+        listening.bind(f"{socket_directory}/s")
         listening.listen()
-        dialled(f"unix:{tmp_path}/s").close()
+        dialled(f"unix:{socket_directory}/s").close()
 
 
-def test_a_refused_connection(dialled: Dial, port: int) -> None:
+def test_a_refused_connection(dialled: Dial, closed_port: int) -> None:
     with pytest.raises(ConnectionRefusedError) as caught:
-        dialled(f"127.0.0.2:{port}")
+        dialled(f"127.0.0.1:{closed_port}")
     assert reason(caught.value) == "Connection refused"
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,15 +16,16 @@ import coord
 
 @pytest.mark.linux
 def test_a_put_is_synced_to_the_log_before_it_is_acknowledged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each `fdatasync` records whether its file has the value. When `put` returns, one of them must have had it."""
+    """Each sync records whether its file has the value. When `put` returns, one of them must have had it."""
     synced: list[bool] = []
-    sync = os.fdatasync
+    module, name = (fcntl, "fcntl") if sys.platform == "darwin" else (os, "fdatasync")  # macOS uses F_FULLFSYNC
+    sync = getattr(module, name)
 
-    def spy(descriptor: int) -> None:
+    def spy(descriptor: int, *command: int) -> None:
         synced.append(b"the precious value" in os.pread(descriptor, 1 << 16, 0))
-        sync(descriptor)
+        sync(descriptor, *command)
 
-    monkeypatch.setattr(os, "fdatasync", spy)
+    monkeypatch.setattr(module, name, spy)
     with coord.connect(f"embedded://{tmp_path}/data", timeout=30) as client:
         client.put("k", "the precious value")
         assert any(synced)
