@@ -21,7 +21,7 @@ from coord.cli.parsing import Command
 )
 @click.pass_obj
 def record_history(options: Options, max_megabytes: int) -> None:
-    """Keep the history of a namespace in etcd, with times.
+    """Record events on etcd with their timestamps, for 'coord history' to show.
 
     `coord history` and the console then reach beyond the last compaction. This runs until it is stopped. If several
     run, one records and the others stand by. Provisional: the command and its keys may change in a minor release.

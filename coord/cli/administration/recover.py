@@ -16,7 +16,7 @@ from coord.server.config.server_config import ServerConfig
 @click.option("--wal-dir", default="", help="Directory of the member's log, if it has a separate one.")
 @yes_option
 def recover(data_dir: str, wal_dir: str, yes: bool) -> None:
-    """Prepare a surviving member to found a new cluster with its data.
+    """Prepare a surviving member to start a new cluster with its data.
 
     Use it only if a majority of the members is gone for good. It shows the end of the member's log and asks before it
     changes anything. Choose the survivor with the highest term, and then the highest index: writes that it has not
