@@ -6,12 +6,10 @@ import signal
 import sys
 import threading
 import time
-from contextlib import suppress
 
 from pydantic import BaseModel, Field
 
 import coord
-from coord.errors import ClosedError, LeaseLost
 
 
 class Settings(BaseModel):
@@ -20,10 +18,9 @@ class Settings(BaseModel):
     discount: int = Field(default=0, le=50)
 
 
-def lead() -> None:
-    """Wait to be elected, and stay the leader until the process exits."""
-    with suppress(ClosedError, LeaseLost), coord.election("billing-leader").lead(name) as leader:
-        leader.lost.wait()
+def lead(leader: coord.Leadership) -> None:
+    """Stay the leader until the process exits."""
+    leader.ended.wait()
 
 
 name, address = sys.argv[1:]
@@ -31,8 +28,11 @@ logging.basicConfig(level=logging.INFO, format=f"{name} %(levelname)s %(name)s: 
 coord.exit_on_sigterm()
 threading.current_thread().name = name  # shown next to the holder
 
-with coord.register("billing", address, id=name), coord.config("/shop/", Settings, author=name):
-    threading.Thread(target=lead, name=name, daemon=True).start()
+with (
+    coord.register("billing", address, id=name),
+    coord.config("/shop/", Settings, author=name),
+    coord.election("billing-leader").leader_only(lead, value=name).start(),
+):
     while not coord.event("invoices-written").is_set():
         with coord.lock("invoices", label=name):
             time.sleep(random.uniform(2, 3))
