@@ -103,10 +103,10 @@ def test_a_new_connection_respects_the_pause(root: coord.Client, monkeypatch: py
         with pytest.raises(AuthenticationFailed):
             client.get("stock")
 
-        # If the connection for leases sent the password now, the lock would be acquired.
+        # If the connection for leases sent the password now, it would get a session.
         root.auth.change_password("shop", "old")
         with pytest.raises(AuthenticationFailed):
-            client.lock("stock").acquire(timeout=PATIENCE)
+            client.session()
 
 
 def test_the_server_changes_between_the_two_attempts_of_a_login(

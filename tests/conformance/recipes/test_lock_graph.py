@@ -72,13 +72,15 @@ async def test_of_tasks_with_the_same_name_only_one_that_waits_for_itself_is_a_d
             async with own.lock(first), own.lock(second):
                 await asyncio.Event().wait()
 
-        pairs = [("shop/a", "shop/b"), ("shop/a", "shop/b"), ("shop/twice", "shop/twice")]
+        pairs = [("shop/turns/a", "shop/turns/b"), ("shop/turns/a", "shop/turns/b"), ("shop/twice", "shop/twice")]
         tasks = [group.create_task(hold(*pair), name="request") for pair in pairs]
         await asyncio.to_thread(until, lambda: len(client.lock_graph("shop/").waits()) == 2, "two tasks wait")
+        taking_turns = client.lock_graph("shop/turns/")
         graph = client.lock_graph("shop/")
         for task in tasks:
             task.cancel()
 
+    assert taking_turns.cycles() == []
     assert [wait.name for cycle in graph.cycles() for wait in cycle] == ["shop/twice"]
 
 
