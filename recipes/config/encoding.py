@@ -15,8 +15,7 @@ A field whose type is a ``type`` alias may be stored as one JSON value, or in th
 from __future__ import annotations
 
 import json
-from collections import deque
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from typing import Any, Final
 
 from coord._core.model import Default
@@ -25,7 +24,7 @@ from coord.recipes.config.aliases import accepts_names, model_aliases
 from coord.recipes.config.nodes import UNTYPED, Leaf, Node, Record, leaf_at
 from coord.recipes.config.rejections import describe_rejection
 from coord.recipes.config.type_info import adapter, is_pydantic, is_root_model, is_text
-from coord.recipes.config.values import SCALARS, as_record
+from coord.recipes.config.values import COLLECTIONS, SCALARS, as_record
 
 
 def decode(text: str, leaf: Leaf) -> Any:
@@ -140,7 +139,7 @@ def _reveal(value: Any, leaf: Leaf) -> Any:
         return _reveal(value.get_secret_value(), leaf)
     if is_root_model(type(value)):
         return _reveal(value.root, leaf)
-    if isinstance(value, (list, tuple, Set, deque)):
+    if isinstance(value, COLLECTIONS):
         return [_reveal(element, leaf) for element in value]
 
     record = as_record(value)
