@@ -20,6 +20,7 @@ import httpx2
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect
+from pydantic import BaseModel, SecretStr
 
 import coord
 from tests.e2e.console.support import (
@@ -352,3 +353,34 @@ def test_the_cluster_page_names_the_bundled_server(sample, visit):
     page = visit(url, "cluster")
 
     expect(page.locator("#main")).to_contain_text(f"coord {coord.__version__} (API ")
+
+
+def test_a_list_with_a_secret_is_revealed_edited_and_saved(url, client, visit):
+    class Replica(BaseModel):
+        host: str
+        password: SecretStr
+
+    class Settings(BaseModel):
+        replicas: list[Replica] = []
+
+    with client.config("/replicated/", Settings) as config:
+        until(lambda: not config.check({"replicas": "[]"}), "the schema is published")
+        config.update({"replicas": [Replica(host="db-1", password=SecretStr("hunter2"))]})
+
+        page = visit(url, "config?name=/replicated/")
+        reveal = page.get_by_role("button", name="Reveal secret")
+        expect(reveal).to_be_visible()
+        assert "hunter2" not in page.content()
+
+        reveal.click()
+        expect(page.locator("main")).to_contain_text("hunter2")
+        expect(page.locator("#status")).to_have_text("Live")
+
+        page.get_by_role("button", name="Edit").click()
+        editor = page.locator("dialog[open] textarea")
+        editor.fill(editor.input_value().replace("db-1", "db-2"))
+        press(page, "Review change")
+        press(page, "Save")
+
+        saved = [Replica(host="db-2", password=SecretStr("hunter2"))]
+        until(lambda: config.current.replicas == saved, "the process has the edited list")

@@ -1,0 +1,131 @@
+"""With "Show values" on, the console withholds every kind of secret in every kind of container."""
+
+import json
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import make_dataclass
+from typing import Annotated, Any, Literal, NamedTuple, NewType
+from urllib.parse import quote
+
+import pytest
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    Field,
+    PlainValidator,
+    PostgresDsn,
+    RootModel,
+    Secret,
+    SecretBytes,
+    SecretStr,
+    create_model,
+)
+from typing_extensions import TypeAliasType, TypedDict
+
+import coord
+from coord.console.schemas import SCHEMAS
+from tests.e2e.console.pages import loaded, mounted
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+
+SECRET = "postgres://app:hunter2@db/shop"
+
+
+class Token(Secret[str]):
+    pass
+
+
+class Password(SecretStr):
+    pass
+
+
+class Guest(BaseModel):
+    kind: Literal["guest"]
+
+
+@pytest.fixture
+def store(fresh_server) -> Iterator[coord.Client]:
+    with coord.connect(fresh_server().endpoint) as client:
+        yield client
+
+
+def declare(factory: Any, *arguments: Any, **options: Any) -> Any:
+    """Create a type at run time, in a way that type checkers do not try to follow."""
+    return factory(*arguments, **options)
+
+
+def containers(secret: Any) -> dict[str, tuple[Any, Any]]:
+    """Return the type of a field and a value to store, by the path of that value."""
+    login: Any = declare(create_model, "Login", kind=(Literal["login"], "login"), password=(secret, SECRET))
+    chain = declare(create_model, "Chain", __base__=login, next=("Chain | None", None))
+    record: Any = declare(make_dataclass, "Record", [("password", secret)])
+    typed: Any = declare(TypedDict, "Typed", {"password": secret})
+    fields = {"kind": "login", "password": SECRET}
+
+    return {
+        "bare": (secret, SECRET),
+        "optional": (secret | None, SECRET),
+        "new_type": (declare(NewType, "New", secret), SECRET),
+        "root_model": (RootModel[secret], SECRET),
+        "set": (frozenset[secret], [SECRET]),
+        "map/eu": (dict[str, secret], SECRET),
+        "model": (login, fields),
+        "model_field/password": (login, SECRET),
+        "former_name/passphrase": (login, SECRET),
+        "list": (list[login], [fields]),
+        "optional_list": (list[login] | None, [fields]),
+        "tuple": (tuple[int, login], [1, fields]),
+        "named_tuple": (declare(NamedTuple, "Pair", [("password", secret)]), [SECRET]),
+        "sequence": (Sequence[login], [fields]),
+        "deque": (deque[login], [fields]),
+        "map_of_lists/eu": (dict[str, list[login]], [fields]),
+        "dataclasses": (list[record], [fields]),
+        "typed_dicts": (list[typed], [fields]),
+        "union": (login | Guest, fields),
+        "union_field/password": (login | Guest, SECRET),
+        "tagged_union": (Annotated[login | Guest, Field(discriminator="kind")], fields),
+        "recursive/next/password": (chain, SECRET),
+        "type_alias": (declare(TypeAliasType, "Logins", list[login]), [fields]),
+        "before_validator": (Annotated[list[login], BeforeValidator(lambda value: value)], [fields]),
+        "plain_validator/password": (Annotated[login, PlainValidator(lambda value: value)], SECRET),
+    }
+
+
+@pytest.mark.parametrize("secret", [SecretStr, SecretBytes, Secret[str], Secret[PostgresDsn], Token, Password])
+def test_no_response_contains_a_secret(store, secret):
+    fields: dict[str, Any] = {"labels": (list[str], [])}
+    texts = {"labels": '["harmless"]'}
+    for path, (kind, value) in containers(secret).items():
+        fields[path.partition("/")[0]] = (kind, None)
+        texts[path] = value if isinstance(value, str) else json.dumps(value)
+
+    first = store.config("/app/").update({"labels": []}).revision
+    store.config("/app/").update_stored(texts)
+    history = store.range("coord/config/", prefix=True).items[-1].name
+
+    pages = ["", "tail", "history", "config?name=/app/", f"keys?key={quote(history)}"]
+    pages.append(f"actions/rollback?name=/app/&to={first}")
+    for path in texts:
+        pages += [f"keys?key=/app/{path}", f"actions/edit-field?name=/app/&field={path}"]
+
+    with store.config("/app/", create_model("Settings", **fields)):
+        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+
+        with mounted(store) as browser:
+            assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
+            assert "harmless" in loaded(browser, "config?name=/app/")
+
+
+@pytest.mark.parametrize(("default", "shown"), [(SecretStr(""), False), ("", True)])
+def test_without_a_model_the_defaults_say_whether_there_are_secrets(store, default, shown):
+    store.config("/app/").update({"tokens": ["hunter2"], "unknown": "swordfish"})
+
+    with store.config("/app/", defaults={"tokens": [default]}):
+        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+
+        with mounted(store) as browser:
+            page = loaded(browser, "config?name=/app/")
+
+    assert ("hunter2" in page) == shown
+    assert ("swordfish" in page) == shown
