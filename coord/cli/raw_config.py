@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from coord import Client, Config
-from coord.recipes.config.nodes import UNTYPED
-from coord.recipes.config.sources import BuiltConfig, Layers
+from coord.recipes.config.model.nodes import UNTYPED
+from coord.recipes.config.reading.sources import BuiltConfig, Layers
 
 
 class RawConfig(Config[Mapping[str, str]]):

@@ -14,9 +14,9 @@ from uuid import UUID
 import pydantic
 from typing_extensions import TypedDict
 
-from coord.recipes.config.merging import Layer
-from coord.recipes.config.schema import schema_of
-from coord.recipes.config.sources import Layers
+from coord.recipes.config.model.schema import schema_of
+from coord.recipes.config.reading.merging import Layer
+from coord.recipes.config.reading.sources import Layers
 
 Port = NewType("Port", int)
 

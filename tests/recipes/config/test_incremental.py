@@ -21,7 +21,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import ConfigInvalid, UsageError
 from coord.ops import Delete, Put, Txn
-from coord.recipes.config import flattening, sources
+from coord.recipes.config.reading import flattening, sources
 from tests.recipes.config.stepped import Client, catch_up, config, stored
 from tests.support.direct_backend import Sandbox as Server
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, get_args
 
 from coord.errors import ConfigInvalid
-from coord.recipes.config.nodes import Node, Record
+from coord.recipes.config.model.nodes import Node, Record
 
 
 def without_input(error: Exception) -> Exception:

@@ -15,10 +15,10 @@ from functools import lru_cache
 from itertools import product
 from typing import Any
 
-from coord.recipes.config.nodes import UNTYPED, Node, Record
-from coord.recipes.config.paths import is_path_segment
-from coord.recipes.config.type_info import adapter, is_pydantic
-from coord.recipes.config.values import only_scalars
+from coord.recipes.config.model.nodes import UNTYPED, Node, Record
+from coord.recipes.config.model.paths import is_path_segment
+from coord.recipes.config.model.type_info import adapter, is_pydantic
+from coord.recipes.config.model.values import only_scalars
 
 Aliases = Mapping[str, list[str]]
 """The aliases of the fields of one model, by name."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes.config.values import as_record
+from coord.recipes.config.model.values import as_record
 
 
 def join_path(path: str, name: object) -> str:
