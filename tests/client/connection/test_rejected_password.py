@@ -11,6 +11,7 @@ import pytest
 
 import coord
 from coord._client.connection.login import REJECTED_PAUSE_SECONDS, Login
+from coord._client.connection.probe import start_probe
 from coord._wire import methods
 from coord.errors import AuthenticationFailed, CallTimeout
 from coord.testing.server import FaultyServer
@@ -93,8 +94,8 @@ def test_a_new_connection_knows_the_accepted_password(api: Api, secured: FaultyS
         api.run(guard.release())
 
 
-def test_a_new_connection_respects_the_pause(root: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each read of `client.health` may open a connection, and each login costs the server a slow hash."""
+def test_the_pause_applies_to_probes_but_not_to_leases(root: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server's password is wrong for a moment, and only an ordinary call notices."""
     monkeypatch.setattr("coord._client.connection.login.REJECTED_PAUSE_SECONDS", 3600)
 
     with coord.connect(root.endpoints, user="shop", password=lambda: "old", timeout=PATIENCE) as client:
@@ -103,10 +104,14 @@ def test_a_new_connection_respects_the_pause(root: coord.Client, monkeypatch: py
         with pytest.raises(AuthenticationFailed):
             client.get("stock")
 
-        # If the connection for leases sent the password now, it would get a session.
         root.auth.change_password("shop", "old")
-        with pytest.raises(AuthenticationFailed):
-            client.session()
+
+        # Each read of `client.health` may start a probe. If this one sent the password, it would end the outage.
+        start_probe(client._core.settings, client._reset_detector, None).join()
+        assert client._reset_detector.monitor.outage is not None
+
+        # A lock with a short TTL would not survive the pause.
+        client.session()
 
 
 def test_the_server_changes_between_the_two_attempts_of_a_login(
