@@ -36,7 +36,8 @@ def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Cl
     ]
     (cycle,) = until(lambda: client.lock_graph("shop/").cycles(), "the cycle is seen")
 
-    assert [wait.waiter.owner.task for wait in cycle] == ["from shop/a", "from shop/b"]
+    # The names are numbered if the threads of this test's run on another server have not been collected yet.
+    assert [wait.waiter.owner.task.partition(" #")[0] for wait in cycle] == ["from shop/a", "from shop/b"]
     assert [wait.name for wait in cycle] == ["shop/b", "shop/a"]
 
     assert "gave up" in [join() for join in joins]

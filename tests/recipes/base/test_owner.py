@@ -41,6 +41,22 @@ async def test_a_task_is_named_by_its_task() -> None:
     assert parse_owner(stored).task == "packer"
 
 
+async def test_a_renamed_task_gives_up_its_previous_name() -> None:
+    """Otherwise a worker that takes the name of each request would keep all of those names in memory."""
+
+    async def described_as(name: str) -> str:
+        task = asyncio.current_task()
+        assert task is not None
+        task.set_name(name)
+        return parse_owner(describe_caller(Client())).task
+
+    assert await described_as("request 1") == "request 1"
+    assert await described_as("request 2") == "request 2"
+
+    assert await asyncio.create_task(described_as("request 1")) == "request 1"
+    assert await asyncio.create_task(described_as("request 2")) != "request 2"
+
+
 @pytest.mark.parametrize("value", [b"", b"node-7", b"\xff\xfe", b"[1]", b"7", b"null", b'"x"'])
 def test_values_of_others_are_shown_as_they_are(value: bytes) -> None:
     """Other programs may store anything in a lock's key. A value that is not a JSON object is kept as raw bytes."""
