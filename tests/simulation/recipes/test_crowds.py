@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from coord.ops import Txn
 from tests.simulation.recipes.scenarios import barrier, latch
 from tests.simulation.recipes.simulator.choices import RandomChoices
 
@@ -36,3 +37,18 @@ def test_a_hundred_callers_count_down_within_the_default_timeout() -> None:
     scenario.run()
 
     assert sorted(scenario.entered) == [0, *range(100)]  # the waiter adds a 0
+
+
+@pytest.mark.parametrize(("steps", "has_branches"), [(1, True), (10, False)])
+def test_only_small_amounts_are_sent_with_branches(steps: int, has_branches: bool) -> None:
+    """Large amounts would skip most branches, which would then only make each failed attempt more expensive."""
+    shape = latch.Shape(counters=(5, 5), calls=1, steps=steps, count=10 * steps)
+    scenario = latch.LatchScenario(RandomChoices(0), shape)
+    scenario.world.net.latency = LATENCY
+    server = scenario.world.server
+
+    with patch.object(server, "txn", wraps=server.txn) as txn:
+        scenario.run()
+
+    fallbacks = [operation for call in txn.call_args_list for operation in call.args[0].otherwise]
+    assert any(isinstance(operation, Txn) for operation in fallbacks) is has_branches
