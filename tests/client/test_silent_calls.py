@@ -7,7 +7,6 @@ shows as `silent`.
 from __future__ import annotations
 
 import logging
-import socket
 from collections.abc import Iterator
 
 import pytest
@@ -21,11 +20,9 @@ from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
-def unreachable_client() -> Iterator[coord.Client]:
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))  # it does not listen, so connections are refused
-        with coord.connect(f"http://127.0.0.1:{unused.getsockname()[1]}") as client:
-            yield client
+def unreachable_client(closed_port: int) -> Iterator[coord.Client]:
+    with coord.connect(f"http://127.0.0.1:{closed_port}") as client:
+        yield client
 
 
 @pytest.mark.parametrize("silent", [True, False])
