@@ -129,3 +129,41 @@ def test_without_a_model_the_defaults_say_whether_there_are_secrets(store, defau
 
     assert ("hunter2" in page) == shown
     assert ("swordfish" in page) == shown
+
+
+class Member(BaseModel):
+    kind: Literal["member"]
+    name: str
+
+
+class Lenient(BaseModel, extra="allow"):
+    password: SecretStr | None = None
+
+
+class Application(BaseModel):
+    db: Lenient = Lenient()
+    owner: Annotated[Guest | Member, Field(discriminator="kind")] | None = None
+
+
+def test_only_declared_fields_are_shown_even_if_a_process_accepts_any_key(store):
+    texts = {"former": "hunter2", "db/former": "swordfish", "owner/kind": "member", "owner/name": "harmless"}
+    store.config("/app/").update_stored(texts)
+
+    with store.config("/app/", Application), store.config("/app/"):
+        until(lambda: store.range(SCHEMAS, prefix=True).count == 2, "both schemas are published")
+
+        with mounted(store) as browser:
+            page = loaded(browser, "config?name=/app/")
+
+    assert [text for text in ("hunter2", "swordfish", "harmless") if text in page] == ["harmless"]
+
+
+def test_the_history_of_an_enclosing_prefix_is_hidden(store):
+    store.config("/apps/").update_stored({"shop/password": "hunter2"})
+    [entry] = store.range("coord/config/", prefix=True).items
+
+    with store.config("/apps/shop/", Lenient):
+        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+
+        with mounted(store) as browser:
+            assert "hunter2" not in loaded(browser, f"keys?key={quote(entry.name)}")
