@@ -1,7 +1,7 @@
 """With "Show values" on, the console withholds every kind of secret in every kind of container."""
 
 import json
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import make_dataclass
 from typing import Annotated, Any, Literal, NamedTuple, NewType
@@ -156,6 +156,24 @@ def test_only_declared_fields_are_shown_even_if_a_process_accepts_any_key(store)
             page = loaded(browser, "config?name=/app/")
 
     assert [text for text in ("hunter2", "swordfish", "harmless") if text in page] == ["harmless"]
+
+
+def test_the_entries_of_an_ordered_map_are_shown_unless_they_are_secrets(store):
+    class Routing(BaseModel):
+        described: OrderedDict[str, str] = Field(description="The first match wins.")
+        optional: OrderedDict[str, str] | None
+        tokens: OrderedDict[str, SecretStr] | None
+
+    texts = {"described/eu": "frankfurt", "optional/eu": "dublin", "tokens/eu": "hunter2"}
+    store.config("/app/").update_stored(texts)
+
+    with store.config("/app/", Routing):
+        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+
+        with mounted(store) as browser:
+            page = loaded(browser, "config?name=/app/")
+
+    assert [text for text in texts.values() if text in page] == ["frankfurt", "dublin"]
 
 
 def test_the_history_of_an_enclosing_prefix_is_hidden(store):
