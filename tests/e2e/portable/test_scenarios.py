@@ -12,6 +12,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import psutil
 import pytest
@@ -36,9 +38,10 @@ pytestmark = pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice"
 
 
 @pytest.fixture(scope="module", autouse=True)
-def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalServer]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COORD_LOCAL_DIR", str(tmp_path_factory.mktemp("l") / "l"))
+def local() -> Iterator[LocalServer]:
+    # On macOS, pytest's own directories are too long for the server's socket.
+    with TemporaryDirectory(ignore_cleanup_errors=True) as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("COORD_LOCAL_DIR", str(Path(directory, "l")))
         patch.setenv("COORD_LOCAL", "1")
         patch.delenv("COORD_ENDPOINTS", raising=False)
         yield LocalServer()
