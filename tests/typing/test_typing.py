@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+# The first test waits for all of mypy, which can take many minutes on a busy machine if it has no cache.
+pytestmark = pytest.mark.timeout(1800)
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 EXPECTED = re.compile(r"#\s*expect:\s*([\w-]+(?:,\s*[\w-]+)*)\s*$")
