@@ -1,6 +1,6 @@
-"""The guide "Start on etcd, or move to it", as written, and the wrong turns that it warns of.
+"""The guides to setting up and repairing an etcd cluster, as written, and the wrong turns that they warn of.
 
-`guide(heading)` returns commands from the page, and `site.run` runs them; `etcd_site` says what it substitutes.
+`guide(heading)` returns commands of the setup, and `site.run` runs them; `etcd_site` says what it substitutes.
 `old` is a client of the local server, without a namespace.
 """
 
@@ -27,7 +27,11 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pyte
 INIT = guide("1. Create the keys and the configuration")
 RETIRE = guide("2. Retire the old server, and save its data")
 ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
-SAVE_SURVIVOR, COPY_DATABASE, COMPARE, PREPARE_SURVIVOR, *_ = code_blocks("move-to-etcd.md", "Survive a lost majority")
+
+STATUS = code_blocks("repair-etcd.md", "Repair an etcd cluster")[0]
+REPLACE_MEMBER = code_blocks("repair-etcd.md", "Replace a member")[0]
+SET_DATA_ASIDE = code_blocks("repair-etcd.md", "Restore a backup")[0]
+SAVE_SURVIVOR, COPY_DATABASE, COMPARE, PREPARE_SURVIVOR = code_blocks("repair-etcd.md", "Survive a lost majority")
 
 
 @pytest.fixture
@@ -134,7 +138,7 @@ def replace_the_leader(site: Site) -> str:
     with site.connect("root", survivors) as root:
         until(lambda: leader_name(root) != leader, "another member leads", PATIENCE)
 
-    remove, add = guide("Replace a member").replace("prod c", f"prod {leader}").splitlines()
+    remove, add = REPLACE_MEMBER.replace("prod c", f"prod {leader}").splitlines()
     # This waits for the dead member until its timeout. etcd adds no member in its first five seconds anyway.
     until(lambda: site.attempt(f"{remove} --command-timeout=5").returncode == 0, "it is removed", PATIENCE)
     [member_add] = re.findall(r"coord .* member add .*", site.run(add))
@@ -200,7 +204,7 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
     for compose in (False, True):
         site.kill(names)
         for name in names:
-            site.run(guide("Restore a backup"), name)
+            site.run(SET_DATA_ASIDE, name)
         restore(site, names, compose=compose)
         tokens += take_turns(site, names)
 
@@ -244,6 +248,11 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
 
     site.kill("bc")
     check_the_advice_of_a_survivor(site, "a")
+    status = site.attempt(STATUS).stdout
+    responding = [row for row in status.splitlines() if " 3.7." in row]  # only these rows have a version
+    assert len(responding) == 1, status
+    assert ADDRESSES["a"] in responding[0]
+
     if survivor == "running":
         site.run(f"{SAVE_SURVIVOR.strip()} --command-timeout=10")  # each lost member takes this long
         site.stop("a")
@@ -255,8 +264,8 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
     assert survivor_revision >= backup_revision + len(written)
 
     for name in "ab":
-        site.run(guide("Restore a backup"), name)
-    remove, add = guide("Replace a member").splitlines()
+        site.run(SET_DATA_ASIDE, name)
+    remove, add = REPLACE_MEMBER.splitlines()
     site.run(f"{remove} --command-timeout=1 --yes")
     site.run(add)
     restore(site, "abd", prepare=PREPARE_SURVIVOR)
