@@ -24,7 +24,7 @@ The tests in `e2e` start child processes, may sleep, and need the packages of ``
     matrix          every recipe, blocking and asyncio, under each kind of failure
     load            large requests, many clients and long runs
     console         the web console; needs Chromium
-    integrations    each integration in a running application; some need PostgreSQL, nginx or Prometheus
+    integrations    each integration in a running application; some need PostgreSQL, MariaDB, nginx or Prometheus
     installations   the built packages, the tutorial and each extra alone; needs a package index
     portable        what must also work on Windows and macOS
     docs            the examples in the documentation, and the site, which needs the output of ``nox -s docs``
