@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import re
+
 from coord.integrations._retry import AsyncServices, service_of
 
 try:
@@ -15,6 +17,11 @@ except ImportError as error:
 
 UNSENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 BROKEN = (aiohttp.ClientOSError, aiohttp.ClientConnectionResetError, aiohttp.ServerDisconnectedError)
+
+_REREADABLE = (bytes, aiohttp.BytesPayload, aiohttp.BytesIOPayload)
+"""The bodies that are in memory. `Payload.consumed` is no guide: it is false for some streams that cannot be reread."""
+
+_AIOHTTP_VERSION = tuple(int(number) for number in re.findall(r"\d+", aiohttp.__version__))
 
 
 def middleware() -> aiohttp.ClientMiddlewareType:
@@ -42,12 +49,26 @@ def middleware() -> aiohttp.ClientMiddlewareType:
                 return await handler(request)
             except (*UNSENT, *BROKEN) as error:
                 await request.close()  # waits until the body is no longer being read
-                rereadable = not (request.body and request.body.consumed)
                 sent = not isinstance(error, UNSENT)
-                if not attempts.another(request.method, sent=sent, rereadable=rereadable):
-                    raise
+                rereadable = isinstance(request.body, _REREADABLE)
+                if attempts.another(request.method, sent=sent, rereadable=rereadable):
+                    continue
+
+                # aiohttp starts over after the errors in BROKEN, but not after their base class.
+                if sent and _may_be_repeated_in_part(request):
+                    raise aiohttp.ClientConnectionError(f"the upload was interrupted: {error}") from error
+                raise
             except TimeoutError:  # a slow instance is avoided for a while, but the request is not sent again
                 attempts.failed()
                 raise
 
     return send
+
+
+def _may_be_repeated_in_part(request: aiohttp.ClientRequest) -> bool:
+    """Return whether aiohttp's own retry could send a request without the part of its body that has been read."""
+    if request.method in ("POST", "PATCH"):  # it never retries these
+        return False
+    if isinstance(request.body, (aiohttp.BytesIOPayload, aiohttp.StringIOPayload)):
+        return _AIOHTTP_VERSION < (3, 14, 4)  # older versions continue from the buffer's current position
+    return not isinstance(request.body, _REREADABLE)
