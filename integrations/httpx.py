@@ -28,14 +28,24 @@ def async_transport(**options: Any) -> Any:
 
 
 class _InnerTransports(dict[Any, Any]):
-    """One transport per library, created on first use."""
+    """One transport per library, and one more for each service that is called with TLS.
+
+    httpx finds an open connection by its address alone, whichever name its certificate was verified for.
+    """
 
     def __init__(self, class_name: str, options: dict[str, Any]) -> None:
         self._class_name = class_name
         self._options = options
 
-    def __missing__(self, httpx: Any) -> Any:
-        return self.setdefault(httpx, getattr(httpx, self._class_name)(**self._options))
+    def for_request(self, request: Any) -> Any:
+        """Return the transport for a request, which is created on first use."""
+        uses_tls = request.url.scheme in ("https", "wss")
+        verified_service = service_of(request.url.host) if uses_tls else ""
+        return self[_library_of(request), verified_service]
+
+    def __missing__(self, key: tuple[Any, str]) -> Any:
+        httpx, _service = key
+        return self.setdefault(key, getattr(httpx, self._class_name)(**self._options))
 
 
 class _Transport:
@@ -45,7 +55,7 @@ class _Transport:
 
     def handle_request(self, request: Any) -> Any:
         httpx = _library_of(request)
-        send = self._inner[httpx].handle_request
+        send = self._inner.for_request(request).handle_request
         if not (service := service_of(request.url.host)):
             return send(request)
 
@@ -76,7 +86,7 @@ class _AsyncTransport:
 
     async def handle_async_request(self, request: Any) -> Any:
         httpx = _library_of(request)
-        send = self._inner[httpx].handle_async_request
+        send = self._inner.for_request(request).handle_async_request
         if not (service := service_of(request.url.host)):
             return await send(request)
 
