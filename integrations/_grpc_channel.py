@@ -305,8 +305,7 @@ def _best(states: Iterable[Any]) -> Any:
 
 def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
     """Return the channel arguments that balance calls, eject failing instances and retry the idempotent methods."""
-    # "shop.Orders/Find" names one method. "shop.Orders" has no "method" entry, and so names all methods of the service.
-    names = [dict(zip(("service", "method"), name.split("/"), strict=False)) for name in idempotent]
+    names = _method_names(idempotent)
     config = {
         "loadBalancingConfig": [{"outlier_detection_experimental": OUTLIER_DETECTION}, {"round_robin": {}}],
         "methodConfig": [{"name": names, "retryPolicy": RETRIES}] if names else [],
@@ -314,9 +313,24 @@ def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
 
     return {
         "grpc.service_config": json.dumps(config),
+        "grpc.lb_policy_name": "round_robin",  # in case the caller replaces the service config
         "grpc.default_authority": service + DOMAIN,
         "grpc.enable_http_proxy": 0,  # gRPC would ask the proxy for a host whose name is the whole list of addresses
     }
+
+
+def _method_names(methods: Iterable[str]) -> list[dict[str, str]]:
+    """Convert names such as "shop.Orders/Find" or "/shop.Orders/Find" to their form in a service config."""
+    if isinstance(methods, str):
+        methods = [methods]
+    paths = {method.strip("/") for method in methods}  # gRPC rejects a config that repeats a name
+    paths.discard("")  # to gRPC, an empty service means every method of every service
+
+    names = []
+    for path in sorted(paths):
+        service, _, method = path.partition("/")
+        names.append({"service": service, "method": method})  # an empty method means all methods of the service
+    return names
 
 
 def _deadline(options: dict[str, Any]) -> float:

@@ -8,6 +8,7 @@ code.
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -33,9 +34,9 @@ NOT_SERVING = b"\x08\x02"
 
 
 @contextmanager
-def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) -> Iterator[str]:
+def serving(credentials: Any = None, host: str = "127.0.0.1", services: Any = (), **options: Any) -> Iterator[str]:
     """The address of a server that responds to health checks."""
-    server = grpc.server(ThreadPoolExecutor(4))
+    server = grpc.server(ThreadPoolExecutor(4), services)
     add_health(server, **options)
     if credentials is None:
         port = server.add_insecure_port(f"{host}:0")
@@ -185,6 +186,61 @@ def test_options_reach_grpc(coord_client: coord.Client) -> None:
         coord_client.register("orders", address).open()
         with channel("orders", options=[("grpc.max_receive_message_length", 1)]) as orders:
             assert status_of(orders.unary_unary(CHECK)) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize(("policy", "instances_used"), [({}, 3), ({"loadBalancingConfig": [{"pick_first": {}}]}, 1)])
+def test_a_service_config_keeps_round_robin_unless_it_has_a_policy(
+    coord_client: coord.Client, policy: dict[str, Any], instances_used: int
+) -> None:
+    config = {"methodConfig": [{"name": [{}], "timeout": "60s"}], **policy}
+    called: set[int] = set()
+
+    with ExitStack() as stack:
+        for number in range(3):
+            address = stack.enter_context(serving(ready=partial(called.add, number)))
+            coord_client.register("orders", address).open()
+
+        orders = stack.enter_context(channel("orders", options=[("grpc.service_config", json.dumps(config))]))
+        check = orders.unary_unary(CHECK)
+        for _ in range(30):
+            check(b"")
+        until(lambda: check(b"") and len(called) == instances_used, f"{instances_used} instances have had calls")
+
+
+@pytest.mark.parametrize(
+    ("idempotent", "retried"),
+    [
+        ([], []),
+        (["shop.Orders/Find"], ["/shop.Orders/Find"]),
+        (["/shop.Orders/Find"], ["/shop.Orders/Find"]),
+        ("shop.Orders/Find", ["/shop.Orders/Find"]),
+        (["shop.Orders/Find", "/shop.Orders/Find"], ["/shop.Orders/Find"]),
+        (["shop.Orders", "/shop.Orders/", "shop.Orders/Find"], ["/shop.Orders/Find", "/shop.Orders/Pay"]),
+        ([""], []),
+        (["/"], []),
+    ],
+    ids=str,
+)
+def test_only_the_listed_methods_are_retried(coord_client: coord.Client, idempotent: Any, retried: list[str]) -> None:
+    """Every call fails with UNAVAILABLE. Its message is its method's name, so that the server can list the attempts."""
+    methods = ["/shop.Orders/Find", "/shop.Orders/Pay", "/shop.Bills/Find"]
+    attempts: list[str] = []
+
+    def fail(message: bytes, context: Any) -> None:
+        attempts.append(message.decode())
+        context.abort(grpc.StatusCode.UNAVAILABLE, "shutting down")
+
+    handlers = dict.fromkeys(["Find", "Pay"], grpc.unary_unary_rpc_method_handler(fail))
+    services = [grpc.method_handlers_generic_handler(name, handlers) for name in ("shop.Orders", "shop.Bills")]
+
+    with serving(services=services) as address:
+        coord_client.register("orders", address).open()
+        with channel("orders", idempotent=idempotent) as orders:
+            for method in methods:
+                with pytest.raises(grpc.RpcError, match="shutting down"):
+                    orders.unary_unary(method)(method.encode())
+
+    assert [method for method in methods if attempts.count(method) > 1] == retried
 
 
 def test_without_any_instance(coord_client: coord.Client) -> None:
