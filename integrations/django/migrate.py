@@ -24,7 +24,8 @@ def migrate_once(
 ) -> None:
     """Migrate the database like ``manage.py migrate``, in one process at a time. Returns when it is up to date.
 
-    If there are no unapplied migrations, no lock is taken and coord's server does not have to be reachable.
+    If there are no unapplied migrations, no lock is taken and coord's server does not have to be reachable. Unlike
+    ``migrate``, it then sends neither ``pre_migrate`` nor ``post_migrate``.
 
     Args:
         database: The database's alias in ``settings.DATABASES``.
@@ -40,6 +41,7 @@ def migrate_once(
     connection = connections[database]
     executor = MigrationExecutor(connection)
     if not executor.migration_plan(executor.loader.graph.leaf_nodes()):
+        executor.check_replacements()  # like `migrate`, record a squashed migration whose parts are all applied
         return
 
     connection.close()  # a database or firewall may close it while this process waits
