@@ -16,7 +16,9 @@ from pathlib import Path
 import pytest
 
 import coord
+from coord.testing.server import FaultyServer
 from tests.e2e.support.subprocesses import Subprocess
+from tests.support.documents import DOCUMENTS, ROOT
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -45,6 +47,28 @@ lead(scheduler, "jobs", ttl=3).start()
 def app(environ, start_response):
     start_response("204 No Content", [])
     return []
+"""
+
+# Follows the guide's definition of `send_invoices`. Each step takes until the test sends a line.
+INVOICING = """
+import signal
+
+from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_EXECUTED
+from apscheduler.schedulers.background import BackgroundScheduler
+
+from coord.integrations.apscheduler import lead
+
+
+def send_invoice(customer):
+    print("step for", customer)
+    input()
+
+
+scheduler = BackgroundScheduler()
+scheduler.add_job(send_invoices, "cron", second="*")
+scheduler.add_listener(lambda event: print("the run has ended"), EVENT_JOB_ERROR | EVENT_JOB_EXECUTED)
+lead(scheduler, "jobs", ttl=3).start()
+signal.pause()
 """
 
 
@@ -112,3 +136,23 @@ def test_clean_shutdown(workers: Subprocess, client: coord.Client) -> None:
     workers.signal(signal.SIGTERM)
     assert workers.wait_for_exit() == 0, workers.text
     assert client.lease.list() == ()
+
+
+def test_the_guides_job_stops_when_its_leader_is_disconnected(coord_server: FaultyServer) -> None:
+    """The leader is cut off during its first step. Once the next leader's run has begun, it must take no other step."""
+    (job,) = [code for code in DOCUMENTS[ROOT / "docs/integrations/apscheduler.md"] if "def send_invoices" in code]
+    (unaffected_endpoint,) = coord_server.direct.endpoints
+
+    def start_worker(endpoint: str) -> Subprocess:
+        environment = {"COORD_ENDPOINTS": endpoint}
+        return Subprocess(sys.executable, "-c", job + INVOICING, environment=environment, pipe_stdin=True)
+
+    with start_worker(coord_server.url) as old:
+        old.wait_for("step for")
+
+        with coord_server.partition(), start_worker(unaffected_endpoint) as new:
+            new.wait_for("step for")
+
+            old.send_line("\n" * 10)  # enough for all steps
+            old.wait_for("the run has ended")
+            assert old.stdout.text.count("step for") == 1
