@@ -216,10 +216,11 @@ class Coord:
             options: Further arguments of `coord.every`: timezone, offset, grace, keep, ttl and guard.
 
         Raises:
-            UsageError: If an argument is invalid, or the name is missing or was used before.
+            UsageError: If an argument is invalid, the name is missing or was used before, or the lifespan has started.
         """
 
         def decorate(function: F) -> F:
+            self._check_not_started(function)
             job = aio.every(every, name=self._name(function, name), **options)
             work = function if is_async(function) else _in_thread(function)
             keywords = [options["guard"]] if options.get("guard") else []
@@ -236,8 +237,9 @@ class Coord:
         It is cancelled if leadership is lost, and an exception is logged and starts a new campaign.
 
         Raises:
-            UsageError: If it is not a coroutine function, or its name is missing or already in use.
+            UsageError: If it is not a coroutine function, its name is missing or in use, or the lifespan has started.
         """
+        self._check_not_started(function)
         name = self._name(function, None)
         call = cast(Any, function)
         if not is_async(call, []) and not wraps_async(call):
@@ -264,6 +266,11 @@ class Coord:
         # The application's blocking code has a client of its own.
         body, status = await self._readiness.respond(coord.default_client().failures)
         return JSONResponse(body, status)
+
+    def _check_not_started(self, function: Callable[..., object]) -> None:
+        """Refuse a job that comes too late, because jobs are started only at the beginning of the lifespan."""
+        if self._client is not None:
+            raise UsageError(f"{function!r} would never run: add it before the lifespan starts")
 
     def _name(self, function: Callable[..., object], name: str | None) -> str:
         """Return the cluster-wide name of a job: `name`, or else the names of the service and the function."""
@@ -297,7 +304,8 @@ def _path_parameters(connection: HTTPConnection) -> dict[str, Any]:
             if name not in parameters:
                 continue
 
-            value, errors = field.validate(parameters[name])
+            # Several dependants may declare the parameter, and a validator must not get its own result.
+            value, errors = field.validate(connection.path_params[name])
             if not errors and type(value) in (int, float, UUID):
                 parameters[name] = value
 
