@@ -7,10 +7,13 @@ sensitive or have high cardinality.
 from __future__ import annotations
 
 import atexit
+import itertools
 import time
 from collections.abc import Callable, Mapping
 
 import coord
+from coord._core.events import GUARD_KINDS
+from coord._core.ownership_log import LOSS_CAUSES
 from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, Lost
 
 try:
@@ -69,6 +72,10 @@ class _Recorder:
             explicit_bucket_boundaries_advisory=_BUCKETS,
         )
         self.lost = meter.create_counter("coord.lock.lost", "{lock}", "Locks lost before they were released.")
+
+        # An alert on an increase misses the first loss unless the series starts at zero.
+        for kind, cause in itertools.product(GUARD_KINDS, LOSS_CAUSES):
+            self.lost.add(0, {"coord.kind": kind, "coord.cause": cause})
 
     def __call__(self, event: AnyEvent) -> None:
         match event:

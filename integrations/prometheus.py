@@ -17,6 +17,9 @@ from typing import Any
 from urllib.parse import parse_qs
 
 import coord
+from coord._core.events import GUARD_KINDS
+from coord._core.ownership_log import LOSS_CAUSES
+from coord._core.redaction import without_credentials
 from coord.errors import ClosedError, CoordError
 from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChanged, Lost, Released
 
@@ -46,7 +49,7 @@ class _Metrics:
 
     def __init__(self, registry: CollectorRegistry) -> None:
         counter = partial(Counter, registry=registry)
-        gauge = partial(Gauge, registry=registry)
+        gauge = partial(Gauge, registry=registry, multiprocess_mode="liveall")  # a dead worker holds nothing
         histogram = partial(Histogram, registry=registry)
 
         self.requests = counter("coord_client_requests_total", "Calls to the server", ["method", "error"])
@@ -56,6 +59,8 @@ class _Metrics:
         self.held = gauge("coord_locks_held", "Locks, leaderships and jobs held by this process", ["kind"])
         self.waited = histogram("coord_lock_wait_seconds", "Time until a lock was acquired", ["kind"])
         self.lost = counter("coord_locks_lost_total", "Locks lost before they were released", ["kind", "cause"])
+        for kind, cause in itertools.product(GUARD_KINDS, LOSS_CAUSES):
+            self.lost.labels(kind, cause)  # `increase()` misses the first loss unless the series starts at zero
 
         self.leads = gauge("coord_is_leader", "1 if this process leads the election", ["election"])
         self.term = gauge("coord_election_term", "Term of the observed leader, 0 if there is none", ["election"])
@@ -98,10 +103,10 @@ class _Metrics:
 def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
     """The instances in the format that Prometheus reads, with the label `service`.
 
-    Drained and superseded ones are omitted.
+    Drained and superseded ones are omitted. A user, a password and a query are removed from each address.
     """
     return [
-        {"targets": [instance.address], "labels": _labels(instance)}
+        {"targets": [without_credentials(instance.address)], "labels": _labels(instance)}
         for instance in instances
         if not instance.drained and not instance.superseded
     ]

@@ -22,6 +22,9 @@ _EXPLANATIONS: Final = {
 }
 """The causes of `LeaseLost` that the application did not bring about, as it does by closing the client."""
 
+LOSS_CAUSES: Final = tuple(_EXPLANATIONS)
+"""The causes that deserve a warning or an alert. The metrics have a series for each of them from the start."""
+
 
 class KeyLabel(NamedTuple):
     """What messages call a key that the client maintains, such as "the registration of 'orders'"."""

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.history.events import Decoder, HistoryEvent, Leases, new_event, prefix_in, without_credentials
+from coord._core.redaction import without_credentials
+from coord.recipes._base.history.events import Decoder, HistoryEvent, Leases, new_event, prefix_in
 from coord.recipes.registry.drain import Drain, parse_drain
 from coord.recipes.registry.instance import LEAVING, Instance, parse_instance
 

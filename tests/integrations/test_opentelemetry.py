@@ -76,6 +76,14 @@ def test_lease_renewals_are_no_traces(tracer, spans, reader):
     assert "LeaseKeepAlive" in reader.get_metrics_data().to_json()
 
 
+def test_the_count_of_losses_starts_at_zero(tracer, reader):
+    """Otherwise an alert on its increase would miss the first loss."""
+    scopes = reader.get_metrics_data().resource_metrics[0].scope_metrics
+    (lost,) = [metric for scope in scopes for metric in scope.metrics if metric.name == "coord.lock.lost"]
+    counts = [(point.attributes, point.value) for point in lost.data.data_points]
+    assert ({"coord.kind": "lock", "coord.cause": "unreachable"}, 0) in counts
+
+
 def test_a_port_is_a_number(tracer, spans):
     """The call fails, because nothing listens there. Its span still has the endpoint, split into a host and an int."""
     with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, pytest.raises(coord.CoordError):

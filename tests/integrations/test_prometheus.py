@@ -4,13 +4,16 @@ The `registry` fixture is a Prometheus registry with coord's metrics installed.
 """
 
 import json
+import re
 import threading
 
 import pytest
 from prometheus_client import CollectorRegistry
 
 import coord
-from coord.integrations.prometheus import install, write_targets
+from coord.errors import LeaseLost
+from coord.integrations.prometheus import install, targets, write_targets
+from tests.support.servers import ROOT
 from tests.support.waiting import PATIENCE, until
 
 
@@ -65,6 +68,46 @@ def test_losses_and_jobs_are_counted(client, registry):
     assert value("coord_locks_held", {"kind": "lock"}) == 0
     assert value("coord_locks_lost_total", {"kind": "lock", "cause": "revoked"}) == 1
     assert value("coord_job_duration_seconds_count", {"queue": "mail", "outcome": "done"}) == 1
+
+
+def quoted_words(line_pattern):
+    """Return the quoted words that follow a pattern, in the code that deals with leases and guards."""
+    words = set()
+    for folder in ("coord/_backend", "coord/_client", "recipes"):
+        for path in (ROOT / folder).rglob("*.py"):
+            for line in re.findall(f"(?:{line_pattern}).*", path.read_text(encoding="utf-8")):
+                words.update(re.findall(r'"(\w+)"', line.lower()))
+    return words
+
+
+def test_every_kind_and_cause_of_loss_starts_at_zero(registry):
+    """Otherwise an alert would miss the first loss. Add new ones to `GUARD_KINDS` and `LOSS_CAUSES`."""
+    kinds = quoted_words(r" _kind\b.* = ")
+    assigned_causes = quoted_words(r"\.(?:lose|lose_all|mark_lost)\(|\.(?:_loss_cause|gone) = ")
+    documented_causes = set(re.findall(r'"(\w+)"', str(LeaseLost.__doc__)))
+    harmless_causes = {"adopted", "closed", "forked", "idle", "insufficient", "withdrawn"}
+    causes = (assigned_causes | documented_causes) - harmless_causes
+
+    (lost,) = registry.restricted_registry(["coord_locks_lost_total"]).collect()
+    counts = {(sample.labels["kind"], sample.labels["cause"]): sample.value for sample in lost.samples}
+    assert counts == {(kind, cause): 0 for kind in kinds for cause in causes}
+
+
+@pytest.mark.parametrize(
+    ("address", "target"),
+    [
+        ("[::1]:80", "[::1]:80"),
+        ("app:secret@shop:80", "shop:80"),
+        ("amqp://app:a@/\nsecret@broker:5672/", "amqp://broker:5672/"),
+        ("redis://cache:6379?password=secret", "redis://cache:6379"),
+    ],
+)
+def test_targets_have_no_credentials(client, address, target):
+    with client.register("shop", address):
+        (group,) = targets(client.instances("shop"))
+
+    assert group["targets"] == [target]
+    assert "secret" not in json.dumps(group)
 
 
 def test_the_file_follows_the_registry(tmp_path):

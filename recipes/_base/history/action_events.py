@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from coord._core.model import EventKind, WatchEvent
+from coord._core.redaction import without_credentials
 from coord.recipes._base.history.actions import ACTIONS_PREFIX, OperatorAction, parse_action
-from coord.recipes._base.history.events import Decoder, HistoryEvent, family_of, new_event, without_credentials
+from coord.recipes._base.history.events import Decoder, HistoryEvent, family_of, new_event
 from coord.recipes._base.history.processes import ProcessInfo
 
 _PREDICATES: Final = {
