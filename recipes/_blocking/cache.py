@@ -110,7 +110,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         """
         deadline = client_deadline(self._client, timeout)
 
-        with self._followed().waking(Mailbox()) as changed:
+        with self._waking_caller(self._followed(), Mailbox()) as changed:
             while (mirror := self._mirror).revision < revision:
                 # The revision may have changed no cached key, in which case no event will come.
                 run_blocking(mirror.confirm(Retrier(self._client._backend, deadline)))
