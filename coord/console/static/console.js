@@ -116,7 +116,7 @@ async function openDialog(url, options) {
     dialog.querySelector("input:not([type=hidden]), textarea, [data-close]").focus();
   } catch {
     dialog.close();
-    toast("The console is unreachable. Check whether the change was applied.");
+    toast("The console is unreachable. The change may have been applied, or may still be.");
   }
 }
 
