@@ -10,6 +10,7 @@ Servers and other programs::
     etcdctl              runs etcdctl
     cli                  runs the `coord` command in this process
     postgres             a temporary PostgreSQL server
+    mysql                a temporary MariaDB or MySQL server
     shell                hides the cluster, proxy and colors of the developer's shell
 
 Clients and stored data::

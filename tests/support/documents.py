@@ -11,12 +11,21 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"^( *)```python(?: [^\n]*)?\n(.*?)^\1```", re.S | re.M)
+_BLOCK_OR_FRAGMENT = re.compile(r"^( *)```py(?:thon)?(?: [^\n]*)?\n(.*?)^\1```", re.S | re.M)
 _WARNINGS_BY_WORD = {"lost": " was lost: ", "dead": " is dead "}
 
 
 def programs_in(markdown: str) -> list[str]:
     """Return the ``python`` blocks, including those in tabs and admonitions. Blocks fenced as ``py`` are not run."""
     return [textwrap.dedent(block) for _, block in BLOCK.findall(markdown)]
+
+
+def example(page: str, containing: str) -> str:
+    """Return the only ``python`` or ``py`` block with this text, from a page such as ``guides/lock.md``."""
+    markdown = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    blocks = [block for _, block in _BLOCK_OR_FRAGMENT.findall(markdown) if containing in block]
+    assert len(blocks) == 1, f"{page} has {len(blocks)} examples with {containing!r}"
+    return textwrap.dedent(blocks[0])
 
 
 DOCUMENTS = {

@@ -1,1 +1,1 @@
-"""Tests of the documentation: its examples, and the built site."""
+"""Tests of the documentation: its examples, its advice under failures, and the built site."""
