@@ -12,6 +12,7 @@ import io
 import random
 import tempfile
 import uuid
+from array import array
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -68,6 +69,7 @@ async def generate() -> AsyncIterator[bytes]:
 BODIES: dict[str, Callable[[], Any]] = {
     "bytes": lambda: DATA,
     "bytearray": lambda: bytearray(DATA),
+    "array": lambda: array("B", DATA),
     "text": lambda: TEXT,
     "BytesIO": lambda: io.BytesIO(DATA),
     "StringIO": lambda: io.StringIO(TEXT),
@@ -127,7 +129,7 @@ class Library:
 
 HTTPX_BODIES = ["bytes", "text"], ["BytesIO", "file", "generator", "multipart"]
 ASYNC_HTTPX_BODIES = ["bytes", "text"], ["async generator", "multipart"]
-REQUESTS_BODIES = ["bytes", "bytearray", "text", "multipart"], ["BytesIO", "file", "generator"]
+REQUESTS_BODIES = ["bytes", "bytearray", "array", "text", "multipart"], ["BytesIO", "file", "generator"]
 AIOHTTP_BODIES = (
     ["bytes", "bytearray", "text", "BytesIO", "StringIO"],
     ["file", "download", "async generator", "multipart"],
@@ -203,8 +205,8 @@ class Upload:
             return "error"
 
         # requests itself repeats a used generator on the same instance, and coord never takes it to another one.
-        if (self.library, self.body) == ("requests with max_retries", "generator"):
-            return "damaged" if (first, self.method) == (Failure.DISCONNECTS, "PUT") else "error"
+        if self == Upload("requests with max_retries", "generator", "PUT"):
+            return "damaged" if first is Failure.DISCONNECTS else "error"
 
         if first is Failure.REFUSES:
             return "intact"
