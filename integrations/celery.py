@@ -13,7 +13,8 @@ from datetime import datetime
 from typing import Any
 
 import coord
-from coord.integrations._leader import retry_while_leading
+from coord.integrations._leader import OrderedWrites, retry_while_leading
+from coord.ops import put
 
 try:
     from celery import Celery, beat, signals
@@ -43,6 +44,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._roles: Iterator[Any] | None = None
 
         self._sent = f"{keys}/sent"
+        self._writes = OrderedWrites(self._sent)
         self._times: dict[str, str] = {}  # includes the tasks that only other versions of the application know
         super().__init__(app, **options)
 
@@ -89,5 +91,5 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _record(self, leader: coord.Leadership) -> bool:
         """Record when each task was last sent. Returns False if leadership was lost."""
         self._times |= {name: entry.last_run_at.isoformat() for name, entry in self.get_schedule().items()}
-        times = json.dumps(self._times)
-        return retry_while_leading(leader, lambda: leader.put(self._sent, times)) is not None
+        write = put(self._sent, json.dumps(self._times))
+        return retry_while_leading(leader, lambda: self._writes.commit(leader, write)) is not None

@@ -19,6 +19,7 @@ import coord
 from coord._core.error_groups import RENEWABLE
 from coord.errors import ClusterReset, SpaceExceeded
 from coord.integrations.celery import Scheduler
+from tests.integrations.late_write import LateWrite
 from tests.support.waiting import until
 
 
@@ -57,6 +58,27 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
 
         # Celery's own default task is still scheduled.
         assert second.get_schedule()["celery.backend_cleanup"]
+
+
+def test_a_late_write_does_not_make_the_next_beat_repeat_a_task(coord_client, monkeypatch) -> None:
+    """Three tasks are overdue. The write that records the second arrives after the one that records the third."""
+    monkeypatch.setattr("coord.integrations._leader.RETRY_SECONDS", 0)
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    app.conf.beat_schedule = {task: {"task": task, "schedule": 3600, "last_run_at": yesterday} for task in "abc"}
+
+    first = RecordingScheduler(app)
+    first.tick()
+    late_write = LateWrite(coord_client, monkeypatch, "shop/sent")
+    until(lambda: first.tick() > 0, "it has sent all tasks")
+    late_write.deliver()
+    assert sorted(first.sent) == ["a", "b", "c"]
+
+    for lease in coord_client.lease.list():
+        coord_client.lease.revoke(lease)
+    second = RecordingScheduler(app)
+    until(lambda: second.tick() > 0, "it leads")
+    assert not second.sent
 
 
 def test_an_older_beat_keeps_the_times_of_tasks_that_it_does_not_know(coord_client) -> None:
