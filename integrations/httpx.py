@@ -68,7 +68,7 @@ class _Transport:
                     raise
 
     def close(self) -> None:
-        for inner in self._inner.values():
+        for inner in list(self._inner.values()):  # a concurrent request may add one
             inner.close()
         self._services.close()
 
@@ -99,7 +99,7 @@ class _AsyncTransport:
                     raise
 
     async def aclose(self) -> None:
-        for inner in self._inner.values():
+        for inner in list(self._inner.values()):  # a concurrent request may add one
             await inner.aclose()
         await self._services.close()
 
