@@ -140,6 +140,17 @@ def test_a_chosen_client_of_asyncio_stays_the_default_and_other_loops_connect_al
         assert server.get("shop/a") is not None
 
 
+def test_an_open_view_reports_changes_after_its_client_has_stopped_being_the_default() -> None:
+    config = coord.config("/app/")
+
+    with coord.connect("memory://") as client:
+        client.put("/app/level", "debug")
+        with coord.use_as_default(client):
+            config.open()
+
+        assert next(config.changes()).new == {"level": "debug"}
+
+
 def test_use_as_default_with_a_blocking_client_applies_to_asyncio_too() -> None:
     with coord.connect("memory://") as client, coord.use_as_default(client):
         client.put("a", "1")

@@ -42,9 +42,9 @@ class Follower:
 def test_closing_is_no_failure() -> None:
     """Regression: closing ended the watch just before stopping the task, whose handle then logged an error."""
     follower: Any = Follower()
-    following = FollowTask(follower)
-    follower.then = following.close  # during the next step
     backend: Any = None
+    following = FollowTask(follower, backend)
+    follower.then = following.close  # during the next step
 
     # The watch's ClosedError does not escape.
     run_blocking(following.run(backend))
@@ -55,7 +55,8 @@ def test_closing_is_no_failure() -> None:
 def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
     """Regression: a partitioner closed while acquiring a shard stayed a member, and its shards were orphaned."""
     follower: Any = Follower()
-    following = FollowTask(follower)
+    backend: Any = None
+    following = FollowTask(follower, backend)
     calls = 0
 
     async def answered(_deadline: float | None) -> list[None]:
@@ -68,7 +69,6 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
         return []
 
     follower.next = answered
-    backend: Any = None
     run_blocking(following.run(backend))
 
     assert calls == 2
@@ -77,7 +77,7 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
 def test_a_watch_closed_by_others_is_a_failure() -> None:
     """The watch ends although nobody has called `close` on the task, so the error must escape."""
     follower: Any = Follower()
-    following = FollowTask(follower)
     backend: Any = None
+    following = FollowTask(follower, backend)
     with pytest.raises(ClosedError):
         run_blocking(following.run(backend))
