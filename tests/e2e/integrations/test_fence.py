@@ -19,10 +19,12 @@ from django.core.handlers.base import BaseHandler
 from django.core.management import call_command
 from django.test import override_settings
 from sqlalchemy import make_url
+from sqlalchemy.ext.asyncio import AsyncSession
 
 import coord
 from coord.errors import LockLost, UsageError
 from coord.integrations.django import fence as django_fence
+from coord.integrations.sqlalchemy import fence
 from coord.testing.server import FaultyServer
 from tests.e2e.integrations.banks import (
     TTL,
@@ -207,6 +209,12 @@ def test_both_frameworks_use_the_same_row(bank: Bank) -> None:
 
 
 # --- Transactions that cannot be protected
+
+
+def test_an_asynchronous_session_needs_run_sync(client: coord.Client) -> None:
+    session: Any = AsyncSession()
+    with client.lock("stock") as held, pytest.raises(UsageError, match="run_sync"):
+        fence(session, held)
 
 
 @on("sqlalchemy-mysql")
