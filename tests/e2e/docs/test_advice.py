@@ -7,6 +7,8 @@ of the database guide need database servers, and are in tests/e2e/integrations/t
 from __future__ import annotations
 
 import ast
+import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -151,6 +153,19 @@ def test_only_one_copy_runs_after_an_outage(server: FaultyServer) -> None:
 
             second.send_line("exit normally")
             assert second.wait_for_exit() == 0
+
+
+def test_a_forked_child_of_the_single_copy_exits_quietly(server: FaultyServer) -> None:
+    """The child finalizes the inherited client only after Python has cleared the globals of coord's modules."""
+    fork = "if os.fork() == 0: sys.exit()\nprint(os.wait()[1])"
+    program = example("reference/lock-behavior.md", "already running") + fork
+
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program]  # about forking with threads
+    environment = os.environ | {"COORD_ENDPOINTS": server.url}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+
+    assert result.stdout == "0\n"
+    assert result.stderr == ""
 
 
 # --- Writes without a response
