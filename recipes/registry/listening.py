@@ -26,7 +26,6 @@ logger = logging.getLogger("coord.registry")
 ANY_HOST: Final = ("", "0.0.0.0", "::")
 
 _DISCARD_PORT: Final = 9
-_USER_AND_PASSWORD: Final = re.compile(r"(?<=//)[^/]*@")
 
 
 def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
@@ -190,9 +189,6 @@ def id_of_address(address: str, layout: Layout) -> str:
 
     It depends on the hostname too, because hosts can share an address, such as 127.0.0.1.
     """
-    # IDs appear in logs and scrape targets. The path and the query stay, because they may tell two servers apart.
-    address = _USER_AND_PASSWORD.sub("", address)
-
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
     if layout in FOREIGN_LAYOUTS and not re.fullmatch(FOREIGN_LAYOUTS[layout].id, name):
         digest = hashlib.sha256(name.encode()).digest()

@@ -116,14 +116,6 @@ def test_an_id_of_none_is_the_default_id_which_all_workers_share(monkeypatch, co
     assert instance.id == listening.id_of_address("127.0.0.1:80", "coord")
 
 
-def test_the_default_id_has_no_credentials(port, coord_client):
-    with coord.serving("orders", "https://app:s@cret@shop:80/@eu?shard=1", drain=0):
-        until(lambda: coord_client.instances("orders"), "it is registered")
-        (instance,) = coord_client.instances("orders")
-
-    assert instance.id.startswith("https---shop-80--eu-shard-1-")
-
-
 def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, caplog, coord_client):
     """The first port to open may be the wrong one, such as that for metrics. A registration that names its port is
     unaffected.
