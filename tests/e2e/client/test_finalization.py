@@ -44,6 +44,14 @@ os.kept = waker.Waker()
 os.kept.fileno()
 """
 
+UNCLOSED_CLIENT = """
+import warnings
+import coord
+
+warnings.simplefilter("always", ResourceWarning)
+client = coord.connect("http://127.0.0.1:1")
+"""
+
 
 def run(program: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=PATIENCE, check=True)
@@ -57,3 +65,7 @@ def test_a_call_that_logs_an_outage_does_not_block_the_exit() -> None:
 def test_a_waker_is_finalized_silently() -> None:
     """A `Waker`, which owns a file descriptor, is finalized after the globals of its module were cleared."""
     assert run(WAKER_OUTLIVES_ITS_MODULE).stderr == ""
+
+
+def test_a_client_that_is_still_open_at_exit_is_reported() -> None:
+    assert "was not closed" in run(UNCLOSED_CLIENT).stderr
