@@ -248,7 +248,7 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
 
     site.kill("bc")
     check_the_advice_of_a_survivor(site, "a")
-    status = site.attempt(STATUS).stdout
+    status = site.attempt(f"{STATUS.strip()} --command-timeout=10").stdout  # each lost member takes this long
     responding = [row for row in status.splitlines() if " 3.7." in row]  # only these rows have a version
     assert len(responding) == 1, status
     assert ADDRESSES["a"] in responding[0]
