@@ -147,6 +147,8 @@ class LockBase(Guarded[A]):
     def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:
         """Return the holders and waiters in queue order.
 
+        A client with very many waiters keeps the surplus in memory. Those are not listed.
+
         Raises:
             RequestError: If the request fails.
         """

@@ -28,7 +28,8 @@ class Permit(Guard):
 class Semaphore(LockBase[Permit]):
     """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
-    The semaphore has the interface of `lock`, so only the holder of a permit can release it.
+    The semaphore has the interface of `lock`, so only the holder of a permit can release it. Waiters enter in order of
+    arrival. If one client has more than ``max(32, value)`` waiters, later callers can overtake the surplus.
 
     Args:
         name: The name of the semaphore.

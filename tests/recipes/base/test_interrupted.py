@@ -25,6 +25,7 @@ from coord._client.background import AsyncBackgroundTasks
 from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError, NoInstances
 from coord.ops import Get
+from coord.recipes._base import admission
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._methods import AsyncRecipes
 from tests.support import direct_backend as direct
@@ -169,6 +170,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         with contextlib.suppress(Interrupted), handler, RECIPES[recipe](client):
             pass
         gc.enable()  # not in `Handler.__exit__`, which can also be interrupted
+        assert not any(admission._clients.of(client).values()), f"point {number} has leaked a caller's place"
 
         client.stopped.clear()
         while client.programs:  # threads that were never stopped must still exit

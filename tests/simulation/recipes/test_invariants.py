@@ -13,6 +13,7 @@ import pytest
 from coord.recipes.queue.gate import QueueGate
 from tests.simulation.recipes import proof
 from tests.simulation.recipes.scenarios import (
+    admission,
     barrier,
     cache,
     config,
@@ -44,6 +45,7 @@ from tests.simulation.recipes.simulator.runner import Build
 
 # Number of seeds, and lower bounds for the calls that succeed and that time out, so that no run passes vacuously.
 SAMPLED: dict[str, tuple[Build, int, int, int]] = {
+    "admission": (admission.build, 550, 2500, 500),
     "barrier": (barrier.build, 500, 500, 25),
     "cache": (cache.build, 500, 500, 0),
     "config": (config.build, 500, 1200, 0),

@@ -8,11 +8,19 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants import barriers, election, limits, lock, queue, queue_outcomes
+from tests.simulation.recipes.mutants import admission, barriers, election, limits, lock, queue, queue_outcomes
 
 pytestmark = pytest.mark.parametrize(
     "mutant",
-    [*lock.MUTANTS, *election.MUTANTS, *queue.MUTANTS, *queue_outcomes.MUTANTS, *limits.MUTANTS, *barriers.MUTANTS],
+    [
+        *lock.MUTANTS,
+        *election.MUTANTS,
+        *queue.MUTANTS,
+        *queue_outcomes.MUTANTS,
+        *limits.MUTANTS,
+        *barriers.MUTANTS,
+        *admission.MUTANTS,
+    ],
     ids=lambda mutant: mutant.name,
 )
 

@@ -86,6 +86,7 @@ SCENARIOS: Final = (
     "rate_limit",
     "handover",
     "overload",
+    "admission",
 )
 """Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``."""
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any, ClassVar, Final
 
 from coord.errors import ClosedError
 from tests.simulation.recipes.simulator.choices import Choices
 from tests.simulation.recipes.simulator.load import Load
 from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimWorld, Violation
+from tests.support.caller_limits import callers_limited_to
 
 LOADED_STEP_LIMIT: Final = 100_000
 EMPTY_LEASES_PER_CLIENT: Final = 4  # its sessions and its shared leases
@@ -22,6 +24,7 @@ class Scenario:
         entered: One item per success, such as an acquisition, delivery or term.
         timeouts: Number of waits that timed out.
         ended_at: When the programs ended, and the run began to settle.
+        caller_limit: If set, how many callers a client admits for one name, instead of the real limits.
     """
 
     step_limit: ClassVar[int] = 6000
@@ -36,6 +39,7 @@ class Scenario:
         self.entered: list[Any] = []
         self.timeouts = 0
         self.ended_at = 0.0
+        self.caller_limit: int | None = None
 
     # --- what each recipe overrides
 
@@ -70,8 +74,10 @@ class Scenario:
         Raises:
             Violation: If an invariant is violated.
         """
+        limits = callers_limited_to(self.caller_limit) if self.caller_limit else nullcontext()
         try:
-            self._run()
+            with limits:
+                self._run()
         finally:
             self.world.close()
 

@@ -1,0 +1,179 @@
+"""A client keeps its surplus callers in memory. The limits are lowered to `LIMIT`, so that a few tasks are a crowd.
+
+`crowded` is the asyncio client of those tasks, and `other` is a blocking client in the same namespace.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import coord
+from coord.errors import AlreadyDone, ClosedError
+from coord.events import CallEnded
+from coord.recipes._base.ownership import wait_queue
+from tests.support.caller_limits import callers_limited_to
+from tests.support.waiting import in_thread, until
+
+LIMIT = 2
+CROWD = 40
+
+Call = Callable[[coord.aio.Client], Awaitable[object]]
+
+
+@pytest.fixture(autouse=True)
+def _low_limits() -> Iterator[None]:
+    with callers_limited_to(LIMIT):
+        yield
+
+
+@pytest.fixture
+async def crowded(endpoint: str, prefix: bytes) -> AsyncIterator[coord.aio.Client]:
+    async with coord.aio.connect(endpoint, namespace=prefix, timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def requests() -> Iterator[Counter[str]]:
+    """The number of finished requests, by method."""
+    methods: Counter[str] = Counter()
+
+    def count(event: object) -> None:
+        if isinstance(event, CallEnded):
+            methods[event.method] += 1
+
+    remove = coord.events.add_listener(count)
+    yield methods
+    remove()
+
+
+async def use(manager: Any) -> None:
+    with suppress(AlreadyDone):
+        async with manager:
+            await asyncio.sleep(0)
+
+
+def start_crowd(call: Callable[[], Awaitable[object]]) -> asyncio.Future[list[object]]:
+    """Start `CROWD` calls, and return a future for their results and exceptions."""
+    return asyncio.gather(*(call() for _ in range(CROWD)), return_exceptions=True)
+
+
+async def wait_for_contenders(lock: Any, count: int) -> None:
+    await asyncio.to_thread(until, lambda: len(lock.contenders()) == count, f"{count} contenders")
+
+
+CALLS: dict[str, Call] = {
+    "lock": lambda client: use(client.lock("a")),
+    "lock with a timeout": lambda client: use(client.lock("a", timeout=60)),
+    "write lock": lambda client: use(client.rwlock("a").write()),
+    "semaphore": lambda client: use(client.semaphore("a", 2)),
+    "once": lambda client: use(client.once("a")),
+    "counter": lambda client: client.counter("a").add(),
+    "rate limit": lambda client: client.rate_limit("a", 100, burst=1).acquire(),
+}
+
+
+@pytest.mark.parametrize("recipe", CALLS)
+async def test_a_crowd_needs_few_keys_and_requests(
+    crowded: coord.aio.Client, requests: Counter[str], recipe: str
+) -> None:
+    """Each caller on the server has a key, such as a waiter's or a receipt. A watch counts how many exist at a time."""
+    keys: set[bytes] = set()
+
+    async with crowded.watch("a", range_end="z") as watch:
+        await asyncio.gather(*(CALLS[recipe](crowded) for _ in range(CROWD)))
+        await crowded.put("end", "")
+
+        async for event in watch.events():
+            if event.item.key == b"end":
+                break
+            if event.kind.name == "DELETE":
+                keys.discard(event.item.key)
+            elif b"#" not in event.item.key:  # which is a change to a counter or a rate limit
+                keys.add(event.item.key)
+            assert len(keys) < CROWD / 3
+
+    assert requests.total() < 12 * CROWD
+
+
+async def test_a_crowd_takes_jobs_with_few_conflicts(crowded: coord.aio.Client, requests: Counter[str]) -> None:
+    """A take needs a read, a claim and an acknowledgement, and each claim defeats at most the one other caller."""
+    queue = crowded.queue("a")
+    await queue.put_many(range(CROWD))
+
+    assert await start_crowd(lambda: use(queue.take())) == [None] * CROWD
+    assert requests["Txn"] < 5.5 * CROWD
+
+
+async def test_the_number_of_holders_is_not_limited(crowded: coord.aio.Client) -> None:
+    all_inside = asyncio.Barrier(CROWD)
+
+    async def read() -> None:
+        async with crowded.rwlock("a").read():
+            await all_inside.wait()
+
+    assert await start_crowd(read) == [None] * CROWD
+
+
+async def test_a_semaphore_queues_as_many_waiters_as_it_has_permits(
+    crowded: coord.aio.Client, other: coord.Client
+) -> None:
+    """Otherwise two batches that each need all permits could get some each, and deadlock."""
+    all_permits = other.semaphore("a", 5, weight=5)
+    with all_permits:
+        crowd = start_crowd(lambda: use(crowded.semaphore("a", 5)))
+        await wait_for_contenders(all_permits, 1 + 5)
+
+    assert await crowd == [None] * CROWD
+
+
+async def test_another_client_overtakes_only_the_callers_in_memory(
+    crowded: coord.aio.Client, other: coord.Client
+) -> None:
+    def fence_of_other() -> int:
+        with other.lock("a") as held:
+            return held.fence
+
+    fences: list[int] = []
+
+    async def record_fence() -> None:
+        async with crowded.lock("a") as held:
+            fences.append(held.fence)
+
+    with other.lock("a"):
+        crowd = start_crowd(record_fence)
+        await wait_for_contenders(other.lock("a"), 1 + LIMIT)
+        latecomer = in_thread(fence_of_other)
+        await wait_for_contenders(other.lock("a"), 2 + LIMIT)
+
+    assert await crowd == [None] * CROWD
+    assert fences[LIMIT - 1] < latecomer() < fences[LIMIT]
+
+
+async def test_closing_ends_the_waits_in_memory(crowded: coord.aio.Client, other: coord.Client) -> None:
+    with other.lock("a"):
+        crowd = start_crowd(lambda: use(crowded.lock("a")))
+        await wait_for_contenders(other.lock("a"), 1 + LIMIT)
+        await crowded.close()
+
+        assert {type(result) for result in await crowd} == {ClosedError}
+
+
+async def test_a_holder_that_waits_behind_a_crowd_is_warned_of_its_deadlock(
+    crowded: coord.aio.Client, other: coord.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(wait_queue, "OWN_LOCK_SECONDS", 0.05)
+
+    async with crowded.lock("a"):
+        crowd = start_crowd(lambda: use(crowded.lock("a")))
+        await wait_for_contenders(other.lock("a"), 1 + LIMIT)
+        again = asyncio.ensure_future(crowded.lock("a").acquire())  # on behalf of this task
+        await asyncio.to_thread(until, lambda: "which it already holds" in caplog.text, "the warning")
+
+    await (await again).release()
+    assert await crowd == [None] * CROWD

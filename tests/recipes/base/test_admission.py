@@ -1,0 +1,134 @@
+"""The timeouts and leases of callers that wait in memory, on a simulated network with a virtual clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from unittest.mock import patch
+
+import pytest
+
+from coord._backend.backend import Backend
+from coord.errors import CallTimeout, CoordError, LockTimeout, WaitTimeout
+from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules, reader_rules
+from coord.recipes._base.timeouts import acquire_options
+from coord.recipes.counter import CounterOptions, StoredCounter
+from coord.recipes.rate_limit import Rate, TokenBucket
+from tests.simulation.recipes.simulator.choices import FirstChoices
+from tests.simulation.recipes.simulator.world import SimWorld
+from tests.support.caller_limits import callers_limited_to
+
+LIMIT = 2
+CROWD = 100
+TTL = 60
+
+
+@pytest.fixture
+def world() -> Iterator[SimWorld]:
+    """A world with one client, whose round trips take 0.1 seconds."""
+    world = SimWorld(FirstChoices())
+    world.net.latency = 0.05
+    world.add_client()
+    with callers_limited_to(LIMIT):
+        yield world
+        world.close()
+
+
+def run_crowd(world: SimWorld, call: Callable[[Backend], Awaitable[object]], count: int = CROWD) -> list[object]:
+    """Start the calls together, and return their results and errors."""
+    client = world.clients[0]
+    results: list[object] = []
+
+    async def record() -> None:
+        try:
+            results.append(await call(client.backend))
+        except CoordError as error:
+            results.append(error)
+
+    for _ in range(count):
+        client.start(record())
+    while len(results) < count:
+        world.step()
+    return results
+
+
+def errors_in(results: list[object]) -> list[type[CoordError]]:
+    return [type(result) for result in results if isinstance(result, CoordError)]
+
+
+def lock(backend: Backend) -> Awaitable[object]:
+    return WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout=3))
+
+
+def add(backend: Backend, timeout: float) -> Awaitable[int]:
+    return StoredCounter(backend, b"a", CounterOptions(0), backend.now).add(1, backend.now() + timeout)
+
+
+def test_waiters_that_time_out_together_share_the_check_of_the_server(world: SimWorld) -> None:
+    with patch.object(world.server, "range", wraps=world.server.range) as reads:
+        results = run_crowd(world, lock)
+
+    assert errors_in(results) == [LockTimeout] * (CROWD - 1)  # one holds the lock
+    assert reads.call_count <= 2 * LIMIT
+
+
+def test_an_outage_is_not_reported_as_a_lock_that_is_taken(world: SimWorld) -> None:
+    """The check of the first crowd has succeeded, but says nothing about the second."""
+    run_crowd(world, lock)
+    world.clients[0].cut_until = math.inf
+
+    assert errors_in(run_crowd(world, lock)) == [CallTimeout] * CROWD
+
+
+def test_short_timeouts_get_a_free_lock(world: SimWorld) -> None:
+    def read(backend: Backend) -> Awaitable[object]:
+        return WaitQueue(backend, reader_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout=0.01))
+
+    assert errors_in(run_crowd(world, read)) == []
+
+
+def test_an_addition_succeeds_or_has_no_effect(world: SimWorld) -> None:
+    """The callers that are admitted last need their grace, or their outcome would be unknown."""
+    errors = errors_in(run_crowd(world, lambda backend: add(backend, timeout=1.95)))
+
+    assert set(errors) == {CallTimeout}
+    assert run_crowd(world, lambda backend: add(backend, timeout=5), count=1) == [CROWD - len(errors) + 1]
+
+
+def test_a_short_timeout_is_extended_only_by_the_time_spent_in_memory(world: SimWorld) -> None:
+    """In an outage, the third caller is admitted when the first two time out."""
+    world.clients[0].cut_until = math.inf
+    timeouts = iter([0.1, 0.1, 0.15])
+    began = world.clock.now()
+
+    run_crowd(world, lambda backend: add(backend, next(timeouts)), count=3)
+
+    assert world.clock.now() - began == pytest.approx(0.2)
+
+
+def test_a_rate_limit_raises_its_usual_timeout(world: SimWorld) -> None:
+    def acquire(backend: Backend) -> Awaitable[None]:
+        bucket = TokenBucket(backend, b"a", Rate(per_second=1000, burst=1000), backend.now)
+        return bucket.acquire(1, acquire_options(backend, TTL, timeout=2))
+
+    assert set(errors_in(run_crowd(world, acquire))) == {WaitTimeout}
+
+
+def test_a_waiter_with_its_own_ttl_keeps_its_place(world: SimWorld) -> None:
+    """A client with many TTLs retires the leases that have no key, which would send their waiters to the end."""
+    numbers = iter(range(10))
+    order: list[int] = []
+
+    async def hold_for_long(backend: Backend) -> None:
+        number = next(numbers)
+        ttl = TTL + number if number < 9 else TTL  # the last one's lease is in use from the start
+        await backend.sleep(until=backend.now() + number)
+
+        hold = await WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, ttl, timeout=None))
+        order.append(number)
+        await backend.sleep(until=backend.now() + 100)
+        await hold.withdraw()
+
+    run_crowd(world, hold_for_long, count=10)
+
+    assert order == list(range(10))
