@@ -18,6 +18,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 import coord
+from coord.integrations import kubernetes
 from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support.authority import Authority
 from tests.support.servers import ServerProcess
@@ -144,6 +145,27 @@ def test_holder_killed(cluster: Cluster, client: coord.Client) -> None:
         with cluster.start("orders-b"):
             first.kill()
             cluster.wait_for_leader("orders-b")
+
+
+def test_a_late_list_of_pods_does_not_cost_the_successor_its_label(
+    cluster: Cluster, client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kubernetes, "SERVICE_ACCOUNT", cluster.service_account)
+    for name, value in {**cluster.environment, "POD_NAME": "orders-a"}.items():
+        monkeypatch.setenv(name, value)
+
+    leader = client.election("orders").campaign()
+    list_pods = Api.do_GET
+
+    def list_after_a_handover(api: Api) -> None:
+        leader.resign()
+        cluster.labels["orders-b"]["coord.example/leader"] = "true"
+        list_pods(api)
+
+    monkeypatch.setattr(Api, "do_GET", list_after_a_handover)
+    kubernetes.leader_label("coord.example/leader")(leader)
+
+    cluster.wait_for_leader("orders-b")
 
 
 def test_server_restarted(cluster: Cluster, server: ServerProcess) -> None:
