@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -118,6 +119,25 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
 
         until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
+
+
+def test_the_delay_between_connection_attempts_is_limited(
+    coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The delay grows so slowly that only an outage of a minute would show its limit, so this checks the option."""
+    option = "grpc.max_reconnect_backoff_ms"
+    connect = Mock(wraps=grpc.insecure_channel)
+    monkeypatch.setattr(grpc, "insecure_channel", connect)
+    coord_client.register("orders", NOT_LISTENING).open()
+
+    def limit(*options: tuple[str, int]) -> Any:
+        with channel("orders", options=options) as orders:
+            status_of(orders.unary_unary(CHECK))
+        _target, passed = connect.call_args.args
+        return dict(passed)[option]
+
+    assert limit() == 2000
+    assert limit((option, 30_000)) == 30_000
 
 
 class Tracer(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]  # gRPC has no types
