@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 STOPPING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 
@@ -38,6 +39,7 @@ def parent(role: str, command: list[str]) -> None:
 
     def handle(*_: object) -> None:
         if role == "server":
+            time.sleep(0.2)  # gives a wrong signal the time to reach the child first
             child.send_signal(FINISH)
         elif role == "quitter":
             os._exit(0)
