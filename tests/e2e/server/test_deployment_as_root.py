@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support.guides import code_blocks
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT
 
@@ -58,6 +58,7 @@ class Machine:
 
     def run(self, script: str, status: int = 0) -> str:
         """Run commands as root, and return what they print."""
+        script = script.replace("systemctl", "true").replace("/usr/local/coord/bin/", "")  # `serving` runs the server
         command = [*self.enter, "ETCDCTL_COMMAND_TIMEOUT=60", "sh", "-ec", f"exec 2>&1\n{script}"]
         result = subprocess.run(command, input="", stdout=subprocess.PIPE, text=True, timeout=PATIENCE, check=False)
         assert result.returncode == status, result.stdout
@@ -99,17 +100,25 @@ def machine() -> Iterator[Machine]:
 def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> None:
     """A key is "saved" before the backup and "lost" after it. The restore must bring back the first value."""
     endpoint, *backup = re.findall(r"^\$ (.*)", code_blocks("backups.md", "Save a snapshot")[0], re.M)
-    move_aside, restore, *_ = code_blocks("backups.md", "Restore a snapshot")
-    recover = code_blocks("cluster.md", "Recover from quorum loss")[0].rstrip() + " --yes"
+    steps = Procedure("backups.md", "Restore a single server")
+    stop, recover = code_blocks("backups.md", "If you have only a disk image")[0].splitlines()
+    recover += " --yes"
     read = f"{endpoint}; coord get key --print-value-only"
 
     with machine.serving():
         machine.run("\n".join([endpoint, "coord put key saved", *backup, "coord put key lost"]))
 
     new_machine = "rm -r /var/lib/coord; mkdir -m 700 home; mv backup.db home; cd home\n"
-    machine.run(move_aside + new_machine + restore)
+    machine.run(steps.take("Check the snapshot"))
+    machine.run(steps.take("Stop the server"))
+    machine.run(new_machine + steps.take("Restore the data"))
     with machine.serving():
+        assert re.search(r" yes .* \d{16}\b", machine.run(steps.take("Start the server")))
+        assert machine.run(f"{endpoint}; {steps.take('Advance the counters')}") == f"0 -> {HIGHEST_ID}\n"
+        print_token = f"{endpoint}; {steps.take('Check the fencing tokens')}"
+        machine.run(f"{endpoint}; {steps.take_last()} || test $? = 3")  # 3 means only warnings
         assert machine.run(f"{read}; coord put key recovered") == "saved\nOK\n"
+    machine.run("cp -a /var/lib/coord/data image")
 
     # As root, the recovery is refused and leaves no file of root's. Its last line is the command to use instead.
     refusal = machine.run(recover.removeprefix("runuser -u coord -- "), status=2)
@@ -117,10 +126,12 @@ def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> Non
     machine.run(refusal.splitlines()[-1])
     with machine.serving():
         assert machine.run(read) == "recovered\n"
+        token = int(machine.run(print_token))
 
-    # The guide's own command works too.
-    machine.run(recover)
+    # The guide's own command works too, and keeps an old copy from repeating tokens.
+    machine.run(f"rm -r /var/lib/coord/data; mv image /var/lib/coord/data; {stop}; {recover}")
     with machine.serving():
+        assert int(machine.run(print_token)) > token
         assert machine.run(read) == "recovered\n"
 
 

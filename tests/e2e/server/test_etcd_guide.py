@@ -18,8 +18,9 @@ import pytest
 import coord
 from coord.errors import RequestRefused
 from tests.e2e.server.etcd_site import ADDRESSES, PATIENCE, Site, guide
+from tests.e2e.support.busy_application import BusyApplication
 from tests.e2e.support.endpoints import using_the_first_endpoint
-from tests.e2e.support.guides import code_blocks
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks
 from tests.support.waiting import retry_until_response, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
@@ -29,9 +30,7 @@ RETIRE = guide("2. Retire the old server, and save its data")
 ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
 
 STATUS = code_blocks("repair-etcd.md", "Repair an etcd cluster")[0]
-REPLACE_MEMBER = code_blocks("repair-etcd.md", "Replace a member")[0]
-SET_DATA_ASIDE = code_blocks("repair-etcd.md", "Restore a backup")[0]
-SAVE_SURVIVOR, COPY_DATABASE, COMPARE, PREPARE_SURVIVOR = code_blocks("repair-etcd.md", "Survive a lost majority")
+WITHDRAW = code_blocks("secure-cluster.md", "Withdraw access")[0]
 
 
 @pytest.fixture
@@ -106,13 +105,64 @@ def errors(client: coord.Client) -> list[str]:
     return [finding.message for finding in client.doctor(timeout=PATIENCE) if finding.severity == "error"]
 
 
-def restore(site: Site, names: str, *, compose: bool = False, prepare: str = "") -> None:
-    """Follow steps 3 to 6. `prepare` replaces the command of step 3."""
-    commands = site.prepare_restore(prepare)
-    site.install(names)
+def move_the_data(site: Site) -> None:
+    """Follow steps 3 to 6 of the setup."""
+    commands = site.prepare_restore()
+    site.install("abc")
+    for command in commands.values():
+        site.run(command)
+    site.start("abc")
+
+
+def begin_a_restore(site: Site, names: str) -> Procedure:
+    steps = Procedure("repair-etcd.md", "Restore a backup")
+    assert "KEYS" in site.run(steps.take("Check the snapshot"))
+    site.kill(names)
+    return steps
+
+
+def rebuild(site: Site, steps: Procedure, names: str, *, lost: str = "", new: str = "", compose: bool = False) -> str:
+    """Follow a repair from the stopped members `names` to their start. Return the names of the new cluster."""
+    set_aside = steps.take("Stop all members")
     for name in names:
-        site.run(commands[name])
-    site.start(names, compose=compose)
+        site.run(set_aside, name)
+
+    refused = site.attempt(site.check_before_start(), names[0])
+    assert refused.returncode != 0
+    assert "/var/lib/coord/data" in refused.stderr
+
+    remove, add = steps.take("Replace the lost hosts").splitlines()
+    if lost:
+        site.run(remove.replace("prod c", f"prod {lost}") + " --command-timeout=0.1")
+        site.run(add.replace("d=d", f"{new}={new}"))
+        names = names.replace(lost, new)
+
+    etcdutl = site.prepare_restore(steps.take("Prepare the restore"))
+    install = steps.take("Install the members' files")
+    for name in names:
+        site.run(install, name)
+        assert "restored snapshot" in site.run(f"{etcdutl[name]} 2>&1")
+
+    site.start(names, compose=compose, step=steps.take("Start the members"))
+    return names
+
+
+def finish_the_repair(site: Site, steps: Procedure) -> int:
+    """Follow the steps after `rebuild`, and return the fencing token that they print."""
+    status = site.run(steps.take("Start the members"))
+    assert len(re.findall(r" yes .* \d{16}\b", status)) == 3, status
+
+    add_user = steps.take("Repair the users").replace("--prefix shop/", "--all-keys")
+    assert "User shop may read and write" in site.run(add_user)
+
+    site.run(steps.take("Advance the counters"))
+    with site.connect("shop") as shop:
+        assert shop.counter("orders").get() == HIGHEST_ID
+
+    token = int(site.run(steps.take("Check the fencing tokens")))
+    doctor = site.attempt(steps.take_last())
+    assert doctor.returncode in (0, 3), doctor  # 3 means only warnings
+    return token
 
 
 def connect_the_application(site: Site) -> None:
@@ -138,7 +188,10 @@ def replace_the_leader(site: Site) -> str:
     with site.connect("root", survivors) as root:
         until(lambda: leader_name(root) != leader, "another member leads", PATIENCE)
 
-    remove, add = REPLACE_MEMBER.replace("prod c", f"prod {leader}").splitlines()
+    steps = Procedure("repair-etcd.md", "Replace a member")
+    site.run(steps.take("Stop the old member"), leader)
+
+    remove, add = steps.take("Remove it").replace("prod c", f"prod {leader}").splitlines()
     # This waits for the dead member until its timeout. etcd adds no member in its first five seconds anyway.
     until(lambda: site.attempt(f"{remove} --command-timeout=5").returncode == 0, "it is removed", PATIENCE)
     [member_add] = re.findall(r"coord .* member add .*", site.run(add))
@@ -151,9 +204,9 @@ def replace_the_leader(site: Site) -> str:
     with site.connect("root", survivors) as root:
         assert any("coord member promote" in finding.advice for finding in root.doctor(timeout=PATIENCE))
 
-    site.install("d")
-    site.start("d")
+    site.start("d", step=steps.take("Start the new member"))
     assert adding.wait_for_exit(PATIENCE) == 0, adding.text
+    assert site.run(steps.take_last()).count(" voter ") == 2
     return survivors + "d"
 
 
@@ -183,7 +236,7 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
     assert "the local server is disabled" in forgotten.stderr
     assert "set COORD_ENDPOINTS" in forgotten.stderr
 
-    restore(site, "abc")
+    move_the_data(site)
     hidden = site.attempt(ADD_USER.replace("--all-keys", "--prefix shop/"))
     assert hidden.returncode == 2
     assert "use --all-keys" in hidden.stderr
@@ -200,19 +253,20 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
     shutil.copy(hourly, site.home / "backup.db")
     tokens += take_turns(site, names)
 
-    # The same backup is restored twice.
-    for compose in (False, True):
-        site.kill(names)
-        for name in names:
-            site.run(SET_DATA_ASIDE, name)
-        restore(site, names, compose=compose)
-        tokens += take_turns(site, names)
+    steps = begin_a_restore(site, names)
+    rebuild(site, steps, names)
+    tokens += take_turns(site, names)
 
+    # The same backup is restored again.
+    steps = begin_a_restore(site, names)
+    names = rebuild(site, steps, names, lost="d", new="e", compose=True)
+    tokens += take_turns(site, names)
+
+    tokens.append(finish_the_repair(site, steps))
     assert tokens == sorted(set(tokens))
 
-    connect_the_application(site)
     with site.connect("shop") as shop:
-        assert state(shop) == before
+        assert state(shop) == before | {"orders": HIGHEST_ID}
         with shop.queue("mail").take(timeout=PATIENCE) as job:
             assert job.text == "waiting"
 
@@ -226,6 +280,11 @@ def check_the_advice_of_a_survivor(site: Site, name: str) -> None:
     advice = site.attempt(f"coord --endpoints https://{ADDRESSES[name]} {tls} status").stderr
     assert "snapshot save --stale survivor.db" in advice
     assert "coord recover" not in advice
+
+    status = site.attempt(f"{STATUS.strip()} --command-timeout=10").stdout  # each lost member takes this long
+    responding = [row for row in status.splitlines() if " 3.7." in row]  # only these rows have a version
+    assert len(responding) == 1, status
+    assert ADDRESSES[name] in responding[0]
 
 
 @pytest.mark.parametrize("survivor", ["running", "stopped"])
@@ -247,30 +306,24 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
             shop.put(key, value)
 
     site.kill("bc")
-    check_the_advice_of_a_survivor(site, "a")
-    status = site.attempt(f"{STATUS.strip()} --command-timeout=10").stdout  # each lost member takes this long
-    responding = [row for row in status.splitlines() if " 3.7." in row]  # only these rows have a version
-    assert len(responding) == 1, status
-    assert ADDRESSES["a"] in responding[0]
 
+    steps = Procedure("repair-etcd.md", "Survive a lost majority")
+    save = steps.take("Save the survivor's data")
+    copy_database = steps.take("Save the survivor's data")
     if survivor == "running":
-        site.run(f"{SAVE_SURVIVOR.strip()} --command-timeout=10")  # each lost member takes this long
+        check_the_advice_of_a_survivor(site, "a")
+        site.run(f"{save} --command-timeout=10")  # each lost member takes this long
         site.stop("a")
     else:
         site.stop("a")
-        site.run(COPY_DATABASE, "a")
+        site.run(copy_database, "a")
 
-    backup_revision, survivor_revision = map(int, re.findall(r"^[0-9a-f]+ +(\d+) ", site.run(COMPARE), re.M))
+    compared = site.run(steps.take("Choose the newest data"))
+    backup_revision, survivor_revision = map(int, re.findall(r"^[0-9a-f]+ +(\d+) ", compared, re.M))
     assert survivor_revision >= backup_revision + len(written)
 
-    for name in "ab":
-        site.run(SET_DATA_ASIDE, name)
-    remove, add = REPLACE_MEMBER.splitlines()
-    site.run(f"{remove} --command-timeout=1 --yes")
-    site.run(add)
-    restore(site, "abd", prepare=PREPARE_SURVIVOR)
-    site.run(ADD_USER)
-    assert "error:" not in site.attempt(DOCTOR).stdout
+    rebuild(site, steps, "abc", lost="c", new="d")
+    tokens.append(finish_the_repair(site, steps))
 
     with site.connect("shop") as shop:
         assert {item.key.decode(): item.text for item in shop.range("orders/", prefix=True).items} == written
@@ -348,12 +401,48 @@ def test_the_data_of_an_earlier_move_is_not_saved(site: Site) -> None:
     assert not (site.home / "backup.db").exists()
 
 
-def test_a_new_cluster_says_that_it_is_empty(site: Site) -> None:
-    """Nothing else would tell an operator who has skipped the restore."""
+def test_a_busy_application_on_a_new_cluster_works_through_routine_upkeep(site: Site) -> None:
+    """It has a certificate and no password, and is connected to the member that is replaced."""
     site.run(INIT)
     site.install("abc")
     site.start("abc")
 
+    # Nothing else would tell an operator who has skipped the restore.
     added = site.attempt(ADD_USER)
     assert added.returncode == 0
     assert "the cluster is empty" in added.stderr
+
+    with ExitStack() as stack:
+        client = stack.enter_context(site.connect("shop"))
+        observer = stack.enter_context(site.connect("shop"))
+        application = BusyApplication(client, observer, stack)
+        application.check_works()
+
+        site.run(ADD_USER.replace("shop", "billing"))
+        site.run(WITHDRAW.replace("shop", "billing"))
+        application.check_works()
+
+        in_use = client.range("plan").header.member_id
+        [name] = [member.name for member in client.members() if member.id == in_use]
+        replace_a_running_member(site, name)
+        application.check_works()
+
+
+def replace_a_running_member(site: Site, name: str) -> None:
+    """Put d in its place. It is stopped only after its removal, which is the harder order for its clients."""
+    steps = Procedure("repair-etcd.md", "Replace a member")
+    stop = steps.take("Stop the old member")
+    remove, add = steps.take("Remove it").replace("prod c", f"prod {name}").splitlines()
+
+    # etcd refuses to change its members in their first five seconds.
+    until(lambda: site.attempt(remove).returncode == 0, "it is removed", PATIENCE)
+    site.wait_for_exit(name)
+    site.run(stop, name)
+    with site.connect("root") as root:
+        root.get("elected")  # the removed member may have been the leader
+
+    [member_add] = re.findall(r"coord .* member add .*", site.run(add))
+    adding = site.spawn(member_add)
+    adding.wait_for("waiting until it has caught up", PATIENCE)
+    site.start("d", step=steps.take("Start the new member"))
+    assert adding.wait_for_exit(PATIENCE) == 0, adding.text

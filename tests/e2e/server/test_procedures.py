@@ -227,7 +227,8 @@ def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certif
 
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
     """All three members stop, and a snapshot is restored on only the first. The other two start empty and copy it."""
-    move_aside, restore = documented("backups.md", "Restore a snapshot")
+    [move_aside] = documented("cluster.md", "Replace a member")
+    [restore] = [block for block in documented("repair-cluster.md", "Restore a backup") if "snapshot restore" in block]
     first, second, forgotten = three
 
     with second.connect() as client:
@@ -291,7 +292,7 @@ def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]
 
 def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     """Two of three members lose their data. `coord recover` on the third starts a new cluster, which they join."""
-    [recover] = documented("cluster.md", "Recover from quorum loss")
+    _stop, recover, *_ = documented("repair-cluster.md", "Recover from quorum loss")
     survivor = three[0]
     with survivor.connect() as client:
         client.put("key", "acknowledged")

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.support.containers import Container, Host
-from tests.e2e.support.guides import code_blocks
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks
 from tests.e2e.support.revocation import request_version, revoke_a_certificate
 from tests.support.documents import ROOT
 from tests.support.waiting import until
@@ -27,7 +27,7 @@ PATIENCE = 90
 USER = 1000
 QUOTA = 3_000_000_000
 GUIDES = "".join((ROOT / f"docs/operations/{name}.md").read_text() for name in ("production", "secure-cluster"))
-MOVE_ASIDE, RESTORE, *_ = code_blocks("backups.md", "Restore a snapshot")
+MOVE_ASIDE = code_blocks("cluster.md", "Replace a member")[0]
 
 APPLICATION = """
 import itertools, time
@@ -121,6 +121,7 @@ class Site:
         self.home = host.home
         self.operator = host.start("operator", ["sleep", "infinity"], {}, {}, USER)
         self.members: dict[str, Container] = {}
+        self.last_token = 0
 
     def run(self, line: str, *arguments: str, on: Container | None = None) -> str:
         """Run shell commands on the operator's machine, or `on` another host, and return their output."""
@@ -152,10 +153,18 @@ class Site:
     def run_on_hosts(self, names: str, script: str) -> None:
         """Run commands as the server's user, the only one here. test_deployment_as_root.py runs them as root."""
         script = re.sub("runuser -u coord -- | -[og] coord", "", script)
+        script = re.sub("systemctl|chown", "true", script)  # `start` and `kill` stand in for systemd
         for name in names:
             mounts = {"/var/lib/coord": self.host.volume(f"disk-{name}")}
             shell = self.host.start("shell", ["sh", "-ec", f"cd {self.home}; {script}"], {}, mounts, USER)
             assert shell.wait_for_exit(PATIENCE) == 0, shell.text
+
+    def install(self, names: str, script: str) -> None:
+        """Run the commands that install each member's files, in the folder that `start` mounts as its /etc/coord."""
+        for name in names:
+            own = script.replace("prod/a /etc/coord", f"prod/{name} copies/{name}")
+            own = own.replace("/etc/default/coord", f"copies/{name}.env")
+            self.run(own.replace("/var/lib/coord", str(self.host.volume(f"disk-{name}"))))
 
     def start_shop(self) -> Container:
         script = guide_command("export COORD_ENDPOINTS") + '; exec "$@"'
@@ -272,12 +281,16 @@ def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(sit
     start_the_retired_hosts_empty(site)
     site.check_visit("def", visits=4)
     restore_on_an_added_member(site)
-    site.check_visit("def", visits=5)
+    site.check_visit("ief", visits=5)
     recover_from_one_survivor(site)
     site.check_visit("fgh", visits=6)
     check_the_founders_settings(site, "gh")
     replace_all_keys(site)
     site.check_visit("fgh", visits=7)
+
+
+def test_a_new_host_is_installed_like_the_first_ones() -> None:
+    assert code_blocks("repair-cluster.md", "Prepare a new host")[0] == code_blocks("deployment.md", "systemd")[0]
 
 
 def check_the_founders_settings(site: Site, names: str) -> None:
@@ -296,7 +309,7 @@ def renamed(command: str, old: str, new: str) -> str:
 
 
 def migrate_from_a_single_server(site: Site) -> None:
-    save, add_user, *_ = code_blocks("secure-cluster.md", "Bring existing data")
+    save, restore, add_user, *_ = code_blocks("secure-cluster.md", "Bring existing data")
 
     variables = {"ETCD_DATA_DIR": "/var/lib/coord/data", "COORD_ENDPOINTS": "http://127.0.0.1:2379"}
     mounts = {"/var/lib/coord": site.host.volume("disk-a")}
@@ -310,7 +323,7 @@ def migrate_from_a_single_server(site: Site) -> None:
     for file in site.home.glob("prod/*/server.yaml"):
         file.write_text(f"{file.read_text()}backup-dir: /var/lib/coord/backups\nquota-backend-bytes: {QUOTA}\n")
 
-    site.run_on_hosts("a", MOVE_ASIDE + RESTORE)
+    site.run_on_hosts("a", MOVE_ASIDE + restore)
     site.start("abc")
     site.wait_until_ready("abc")
 
@@ -349,21 +362,53 @@ def start_the_retired_hosts_empty(site: Site) -> None:
 
 def restore_on_an_added_member(site: Site) -> None:
     site.run(f"export COORD_ENDPOINTS=file://$PWD/prod/root; {guide_command('snapshot save')}")
+    steps = Procedure("repair-cluster.md", "Restore a backup")
+    assert "KEYS" in site.run(steps.take("Check the snapshot"))
+
     site.kill("abcdef")
-    site.run_on_hosts("def", MOVE_ASIDE)
-    site.run_on_hosts("e", RESTORE)
-    site.start("def")
-    site.copy("shop")
+    site.run_on_hosts("ef", steps.take("Stop all members"))
+    replace_hosts(site, steps, {"d": "i"})
+    site.install("ief", steps.take("Install the members' files"))
+    site.run_on_hosts("e", steps.take("Restore the data"))
+    finish_the_repair(site, steps, "ief", counter=0)
 
 
 def recover_from_one_survivor(site: Site) -> None:
-    site.kill("def")
-    for lost, new in ("dg", "eh"):
-        site.run(renamed(guide_command("cluster remove-member"), "a", lost) + " --yes --command-timeout=0.1")
-        site.run(renamed(guide_command("cluster add-member"), "d", new))
-    site.run_on_hosts("f", code_blocks("cluster.md", "Recover from quorum loss")[0].rstrip() + " --yes")
-    site.start("fgh")
+    steps = Procedure("repair-cluster.md", "Recover from quorum loss")
+    site.kill("ief")
+    site.run_on_hosts("f", steps.take("Stop all members"))
+    site.run_on_hosts("f", steps.take("Recover the survivor's data") + " --yes")
+    site.run_on_hosts("e", steps.take("Set the other members' data aside"))
+    replace_hosts(site, steps, {"i": "g", "e": "h"})
+    site.install("fgh", steps.take("Install the members' files"))
+    finish_the_repair(site, steps, "fgh", counter=HIGHEST_ID)
+
+
+def replace_hosts(site: Site, steps: Procedure, replacements: dict[str, str]) -> None:
+    remove, add = steps.take("Replace the lost hosts").splitlines()
+    for lost, new in replacements.items():
+        site.run(renamed(remove, "c", lost) + " --command-timeout=0.1")
+        site.run(renamed(add, "d", new))
+
+
+def finish_the_repair(site: Site, steps: Procedure, names: str, *, counter: int) -> None:
+    """Start the members, and follow the remaining steps. `counter` is the value that "orders" has in their data."""
+    site.run_on_hosts(names, steps.take("Start the members"))
+    site.start(names, copy=False)
+    site.wait_until_ready(names)
+    status = site.run(steps.take("Start the members"))
+    assert len(re.findall(r" yes .* \d{16}\b", status)) == 3, status
+
+    add_user = steps.take("Repair the users").replace("--prefix shop/", "--all-keys")
+    assert "User shop may read and write" in site.run(add_user)
+    assert site.run(steps.take("Advance the counters")) == f"{counter} -> {HIGHEST_ID}\n"
+
+    token = int(site.run(steps.take("Check the fencing tokens")))
+    assert token > site.last_token
+    site.last_token = token
+
     site.copy("shop")
+    site.run(f"{steps.take_last()} >&2 || test $? = 3")  # 3 means only warnings
 
 
 def replace_all_keys(site: Site) -> None:

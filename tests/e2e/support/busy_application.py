@@ -57,11 +57,14 @@ class BusyApplication:
     def check_works(self) -> None:
         """Wait until every part has done new work."""
         self._has_run.clear()
-        parts = {"worker", "periodic job", "leader"}
-        until(lambda: self._has_run == parts or self._client.failures, "all background work runs", PATIENCE)
-        assert not self._client.failures
+        for part in ("worker", "periodic job", "leader"):
+            self._wait_for(part)
 
         self._checks += 1
         weight = 100 + self._checks
         self._registration.update(weight=weight)
         until(lambda: [found.weight for found in self._view.instances] == [weight], "the view follows", PATIENCE)
+
+    def _wait_for(self, part: str) -> None:
+        until(lambda: part in self._has_run or self._client.failures, f"the {part} runs", PATIENCE)
+        assert not self._client.failures
