@@ -170,5 +170,6 @@ def test_nothing_is_loaded_from_other_hosts() -> None:
 
     The theme loads Mermaid from a CDN as soon as a page has an element of that class.
     """
-    external = re.compile(r'<(?:script|link|img|iframe) [^>]*(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"')
+    loading = r'<(?:script|link(?! rel="canonical")|img|iframe) '  # `site_url` adds a canonical link to each page
+    external = re.compile(loading + r'[^>]*(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"')
     report([f"{url}: {found}" for url, page in pages().items() for found in external.findall(page)])
