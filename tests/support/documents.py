@@ -36,8 +36,10 @@ DOCUMENTS = {
 
 # Each program runs in its own process, forked from one that has already imported coord, which is the slow part.
 RUNNER = """
-import os, sys
+import gc, os, sys
 import coord.aio, coord.server.run.embedded
+coord.lock, coord.aio.lock  # the clients are imported on first use
+gc.freeze()  # otherwise each child copies the memory that its collections scan
 for name in sys.argv[1:]:
     if not os.fork():
         break
