@@ -11,6 +11,9 @@
       console_screenshots   screenshots of every page of the console
       demo                  a narrated demo with real processes
 
+    Checks
+      timings               the longest sessions and tests of `.ci/run`
+
     Other platforms
       portability.toml      lint rules against calls that are not portable
       macos.sh, macos/      run a command while Python on Linux imitates macOS

@@ -99,7 +99,7 @@ FAILING = {
 _ETCD = """#!/bin/sh
 [ "$1" = --version ] && exec echo "etcd Version: {version}"  # asked for each member; Python would take a second
 export PYTHONPATH="{root}"  # the tests drop the environment, and another checkout may be installed
-exec {python} -m coord.server "$@"
+exec {python} -P "{root}/tests/support/quick_server.py" "$@"
 """
 _ALONE = (
     *("unshare", "--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"),

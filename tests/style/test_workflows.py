@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
-import re
+import json
+import subprocess
+import sys
+
+import pytest
+import yaml
 
 from tests.style.sources import ROOT
 
+pytestmark = pytest.mark.slow  # they need nox, which is not among the packages of the other tests
 
-def test_every_end_to_end_suite_runs_in_a_workflow() -> None:
-    noxfile = (ROOT / "noxfile.py").read_text(encoding="utf-8")
-    suites = re.findall(r'^    "(\w+)": \(', noxfile, re.MULTILINE)  # the keys of SUITES and RELEASE_SUITES
-    workflows = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob(".github/workflows/*.yml"))
 
-    assert suites
-    assert set(re.findall(r"e2e\((\w+)\)", workflows)) == set(suites)
+def sessions_tagged(*tags: str) -> set[str]:
+    listing = subprocess.check_output([sys.executable, "-m", "nox", "--list", "--json", "--tags", *tags], cwd=ROOT)
+    return {session["session"] for session in json.loads(listing)}
+
+
+def sessions_in(name: str) -> set[str]:
+    workflow = yaml.safe_load((ROOT / ".github/workflows" / name).read_text(encoding="utf-8"))
+    return set(workflow["jobs"]["sessions"]["strategy"]["matrix"]["session"])
+
+
+def test_a_pull_request_runs_the_sessions_of_ci_run() -> None:
+    """Those of `make test` have a job of their own, and `etcd_tests` builds what it needs."""
+    assert sessions_in("tests.yml") == sessions_tagged("ci", "background") - {"build_etcd_tests"}
+
+
+def test_the_newest_frameworks_and_the_other_suites_run_weekly() -> None:
+    suites = {name for name in sessions_tagged("release") if name.startswith("e2e(")}
+    assert sessions_in("weekly.yml") == {"newest", *suites}

@@ -6,6 +6,7 @@ end-to-end tests need are mostly in `tests/e2e/support`.
 Servers and other programs::
 
     servers              the bundled server and etcd's releases as processes, alone or as a cluster; free ports
+    quick_server         starts the bundled server with less processor time
     golang               builds etcd, etcdctl and the other Go programs
     etcdctl              runs etcdctl
     cli                  runs the `coord` command in this process
@@ -30,6 +31,7 @@ Time::
 
     waiting              waits for a condition, a successful call or a thread
     timing               `TooSlow`, after which a test of real time is repeated
+    repetitions          the tests that `.ci/run` leaves to the release
 
 Faults::
 

@@ -50,6 +50,8 @@ _PORTS = range(20000, 32000)
 _READY_SECONDS = 30.0
 _STOP_SECONDS = 20.0
 
+quick_start = False  # set by tests/conftest.py, because the benchmarks must measure the real start
+
 
 class ServerMissing(Exception):
     """This kind of server is not installed. The message says what to install."""
@@ -71,6 +73,8 @@ def command(kind: str) -> list[str]:
     Raises:
         ServerMissing: If the server is not installed.
     """
+    if kind == "bundled" and quick_start:
+        return [sys.executable, "-P", str(ROOT / "tests/support/quick_server.py")]
     if kind == "bundled":
         return [sys.executable, "-m", "coord.server"]
     if kind.startswith("benchmarks."):

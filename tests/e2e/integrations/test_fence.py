@@ -234,8 +234,10 @@ def test_django_refuses_other_isolation_levels_on_mysql(bank: Bank, level: str |
 
 
 @on("django-sqlite")
-def test_django_needs_a_transaction_on_the_database_that_it_fences(bank: Bank, client: coord.Client) -> None:
-    unrelated = django_settings(make_url("sqlite:///:memory:"))
+def test_django_needs_a_transaction_on_the_database_that_it_fences(
+    bank: Bank, client: coord.Client, tmp_path: Path
+) -> None:
+    unrelated = django_settings(make_url(f"sqlite:///{tmp_path}/other.db"))  # Django never closes one in memory
     with django_databases(default=unrelated, bank=django_settings(bank.url)), client.lock("stock") as held:
         with pytest.raises(UsageError, match="atomic"):
             django_fence(held)
