@@ -75,7 +75,6 @@ TREES = {
     "server": Tree(SERVER, SIGTERM, "finished", 0),
     "server, SIGHUP": Tree(SERVER, SIGHUP, "finished", 0),
     "server after exec": Tree(script(f"exec {SERVER}"), SIGTERM, "finished", 0),
-    "nested drain": Tree(f"{COORD} register orders a:1 --drain 3 -- {STEP}", SIGTERM, "finished", waits=True),
 }
 
 
@@ -141,6 +140,20 @@ def test_a_signal_reaches_the_right_processes(
     if tree.status is not None:
         assert wrapper.returncode == tree.status
         assert "next step" not in printed
+
+
+def test_a_nested_register_keeps_its_drain(shared_url: str, outcome: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COORD_ENDPOINTS", shared_url)
+    command = f"{COORD} lock nested -- {COORD} register orders a:1 --drain 600 -- {STEP}"
+
+    with coord.connect(shared_url) as client, running(command) as (wrapper, step):
+        wrapper.terminate()
+        until(lambda: not client.instances("orders"), "the drain to begin")
+
+        os.kill(step, tree_program.FINISH)
+        until(lambda: not alive(step), "the step to finish")
+
+    assert outcome.read_text() == "finished"
 
 
 def test_an_expiring_lock_stops_all_processes_although_stderr_is_full(outcome: Path, full_pipe: int) -> None:
