@@ -149,7 +149,7 @@ def _client(options: Options) -> Iterator[Client]:
 def no_leader_advice(survivor: ServerStatus) -> str:
     """Return what to do about a cluster without a leader."""
     if survivor.coord_version:
-        remedy = "stop a remaining one and run `coord recover --data-dir DIR` on its machine"
+        remedy = "stop the applications and all members, and run `coord recover --data-dir DIR` on one survivor"
     else:
         remedy = SAVE_A_SURVIVOR
     return (
