@@ -19,6 +19,7 @@ Clients and stored data::
     both_apis            runs one test on the blocking and the asyncio API
     direct_backend       a backend without a network or threads, for the unit tests of recipes
     blocked_calls        a call of each kind that watches from now, and the action that ends its wait
+    caller_limits        lowers the limits on a client's callers, so that a handful of them is a crowd
     raw_calls            protobuf calls that the client does not expose
     plain_http           sends an HTTP request to a server's port
     v2_client            a client of the v2 API, and random histories that compare the server with etcd 3.4
