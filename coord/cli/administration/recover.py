@@ -26,7 +26,7 @@ def recover(data_dir: str, wal_dir: str, yes: bool) -> None:
 
     def ask(survivor: recovery.Survivor) -> None:
         output.line(f"{survivor.identity}: term {survivor.term}, index {survivor.index}")
-        confirm("Found a new cluster with this member's data? Writes that it has not received are lost.", yes=yes)
+        confirm("Create a new cluster with this member's data? Writes that it has not received are lost.", yes=yes)
 
     refuse_root(data_dir, wal_dir)
     old_files = recovery.recover(ServerConfig(data_dir=data_dir, wal_dir=wal_dir), ask)
