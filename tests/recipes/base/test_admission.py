@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from unittest.mock import patch
 
@@ -25,7 +26,7 @@ TTL = 60
 
 @pytest.fixture
 def world() -> Iterator[SimWorld]:
-    """A world with one client, whose round trips take 0.1 seconds."""
+    """A world with one client, whose round trips take 0.05 seconds."""
     world = SimWorld(FirstChoices())
     world.net.latency = 0.05
     world.add_client()
@@ -70,6 +71,16 @@ def test_waiters_that_time_out_together_share_the_check_of_the_server(world: Sim
 
     assert errors_in(results) == [LockTimeout] * (CROWD - 1)  # one holds the lock
     assert reads.call_count <= 2 * LIMIT
+
+
+def test_waiters_that_time_out_together_take_turns_to_read_the_holder(world: SimWorld) -> None:
+    async def read_holder(backend: Backend) -> float:
+        await WaitQueue(backend, lock_rules(b"a")).contenders(deadline=None, limit=1)
+        return backend.now()
+
+    reads_per_round_trip = Counter(run_crowd(world, read_holder))
+
+    assert max(reads_per_round_trip.values()) == LIMIT
 
 
 def test_an_outage_is_not_reported_as_a_lock_that_is_taken(world: SimWorld) -> None:
