@@ -20,7 +20,6 @@ import shutil
 import signal
 import socket
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -66,15 +65,16 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
         command_pid = int(announcement.split()[2])
 
         with under_lock(server, name, "b", "--ttl", "3", seconds=0.1) as waiter:
-            time.sleep(0.5)
+            until(lambda: contenders(server, name) == 2, "two stand in line")
             assert waiter.printed_at("in b") is None
 
-            killed = time.monotonic()
-            holder.kill()
-            until(lambda: not alive(command_pid), "the command dies too", seconds=5)
+            with coord_client.connect(server.endpoint) as client:
+                keys = client.range(name + "/", prefix=True).items
+                assert [client.lease.time_to_live(key.lease).granted for key in keys] == [3, 3]
 
-            # The TTL, plus the server's half-second check interval, plus a margin for a loaded machine.
-            assert waiter.wait_for("in b") - killed < 3 + 0.5 + 3
+            holder.kill()
+            waiter.wait_for("in b")
+            assert not alive(command_pid)
             assert waiter.wait_for_exit() == 0
 
 
@@ -127,23 +127,19 @@ def test_exit_codes_of_a_busy_lock_and_of_a_missing_command(server: ServerProces
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess, prefix: bytes) -> None:
+    """The TTL is so long that a key cannot expire during the test."""
     name = prefix.decode() + f"given-up-{number}"
-    with under_lock(server, name, "a", seconds=60) as holder:
+    with under_lock(server, name, "a", "--ttl", "600", seconds=60) as holder:
         holder.wait_for("in a")
 
-        with under_lock(server, name, "b", seconds=0) as waiter:
+        with under_lock(server, name, "b", "--ttl", "600", seconds=0) as waiter:
             until(lambda: contenders(server, name) == 2, "two stand in line")
             waiter.signal(number)
-            assert waiter.wait_for_exit(10) in (130, 143)
+            assert waiter.wait_for_exit() in (130, 143)
+            until(lambda: contenders(server, name) == 1, "the waiter's key is deleted")
 
-        # If the key had been left behind, this process would wait for the dead one's lease to expire.
-        with under_lock(server, name, "c", seconds=0) as third:
-            until(lambda: contenders(server, name) >= 2, "it stands in line")
-
-            holder.signal(signal.SIGTERM)
-            holder.wait_for_exit(10)
-            ended = time.monotonic()
-            assert third.wait_for("in c") - ended < 5
+        holder.signal(signal.SIGTERM)
+        until(lambda: contenders(server, name) == 0, "the holder's key is deleted")
 
 
 def test_a_holder_that_was_suspended_too_long_ends_its_command(
