@@ -20,6 +20,7 @@ import shutil
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -29,6 +30,7 @@ import coord as coord_client
 from tests.e2e.support.subprocesses import Subprocess, alive, coord, python
 from tests.support.etcdctl import etcdctl as find_etcdctl
 from tests.support.servers import ServerProcess
+from tests.support.timing import check_elapsed
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
@@ -53,6 +55,7 @@ def etcdctl() -> str:
     return find_etcdctl()
 
 
+@pytest.mark.real_time("the lease must expire soon after its TTL")
 def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix: bytes) -> None:
     """`coord lock` gets SIGKILL and cannot clean up.
 
@@ -73,8 +76,12 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
                 assert [client.lease.time_to_live(key.lease).granted for key in keys] == [3, 3]
 
             holder.kill()
+            killed = time.monotonic()
             waiter.wait_for("in b")
             assert not alive(command_pid)
+
+            # The TTL, plus the server's half-second check interval, plus a margin for a loaded machine.
+            check_elapsed(killed, 3 + 0.5 + 3, "the handover")
             assert waiter.wait_for_exit() == 0
 
 
