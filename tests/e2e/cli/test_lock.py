@@ -146,6 +146,7 @@ def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess,
             until(lambda: contenders(server, name) == 1, "the waiter's key is deleted")
 
         holder.signal(signal.SIGTERM)
+        holder.wait_for_exit()
         until(lambda: contenders(server, name) == 0, "the holder's key is deleted")
 
 
