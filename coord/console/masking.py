@@ -10,7 +10,7 @@ from coord.console.schemas import SchemaIndex
 
 MASK: Final = "••••••••"
 
-_PASSWORD: Final = re.compile(r"^((?:[\w+.-]*://)?[^:/@]*:)(?!//).*@", re.DOTALL)
+_PASSWORD: Final = re.compile(r"^((?:[\w+.-]*://)?[^:/]*:)(?!//).*@", re.DOTALL)
 _EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
 _FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
 _CONTEXT: Final = 20

@@ -69,6 +69,13 @@ DIFFERENCES: tuple[Difference, ...] = (
     Difference("watch: progress with a future watcher", "dropped", {"etcd34": "answered"}, _PROGRESS),
     Difference("alarm: unknown type", "told", {"etcd35": CRASH}, "3.5 panics on a status request"),
     Difference("lock: lease ends while waiting", "refused", {"etcd34": "acquired"}, "checked since 3.5"),
+    Difference(
+        "election: lease ends while waiting",
+        "refused",
+        dict.fromkeys(_ALL, "elected"),
+        "the next candidate is elected too",
+        ("/v3electionpb.Election/Campaign",),
+    ),
     Difference("alarm: header", "filled", {"etcd34": "missing"}, "filled since 3.5"),
     Difference(
         "methods: not served",

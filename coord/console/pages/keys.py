@@ -23,7 +23,8 @@ class Listing:
     """One page of a folder.
 
     Attributes:
-        entries: The number of keys in each subfolder, whose name ends in a slash, or 0 for a key.
+        entries: The number of keys in each subfolder, whose name ends in a slash, or 0 for a key. It is -1 for a
+            prefix whose keys were not counted.
         next: The first key of the next page, if there is one.
     """
 
@@ -47,7 +48,8 @@ async def keys(page: PageRequest) -> dict[str, Any]:
         )
     except PermissionDenied:
         # Show where the user's readable ranges begin instead.
-        listing = Listing({first: 0 for first, _ in feed.ranges if feed.restricted and first.startswith(prefix)})
+        ranges = [(first, end) for first, end in feed.ranges if feed.restricted and first.startswith(prefix)]
+        listing = Listing({first: -1 if end == _prefix_end(first) else 0 for first, end in ranges})
 
     parts = [part + b"/" for part in prefix.split(b"/")[:-1]]
     crumbs = list(zip(parts, accumulate(parts), strict=True))  # the name and the prefix of each enclosing folder

@@ -66,15 +66,8 @@ class ConcurrencyApi:
         """
         lease = await self._lease(ctx, request.lease)
         entered, kv = await self._enter(ctx, request.name, lease)
-        waited = await self._wait_for_turn(ctx, request.name, kv)
-        if not waited:
-            return lock_pb2.LockResponse(header=entered.header, key=kv.key)
-
-        # The lease may have expired during the wait, which deletes the key.
-        own = await self._range(ctx, key=kv.key)
-        if not own.kvs:
-            raise Refused(_SESSION_EXPIRED)
-        return lock_pb2.LockResponse(header=own.header, key=kv.key)
+        header = await self._wait_for_turn(ctx, request.name, kv, _SESSION_EXPIRED)
+        return lock_pb2.LockResponse(header=header or entered.header, key=kv.key)
 
     async def unlock(self, ctx: Context, request: lock_pb2.UnlockRequest) -> lock_pb2.UnlockResponse:
         """Release a lock, or stop waiting for it.
@@ -91,7 +84,7 @@ class ConcurrencyApi:
         """Wait until the caller is the leader. Its key is deleted if the call is cancelled while it waits.
 
         Raises:
-            Refused: If the lease does not exist.
+            Refused: If the lease does not exist or expires while waiting.
         """
         lease = await self._lease(ctx, request.lease)
         entered, kv = await self._enter(ctx, request.name, lease, request.value)
@@ -99,7 +92,7 @@ class ConcurrencyApi:
         if kv.value != request.value:  # already a candidate from an earlier call
             await self.proclaim(ctx, election_pb2.ProclaimRequest(leader=leader, value=request.value))
 
-        await self._wait_for_turn(ctx, request.name, kv)
+        await self._wait_for_turn(ctx, request.name, kv, _NOT_LEADER)
         return election_pb2.CampaignResponse(header=entered.header, leader=leader)
 
     async def proclaim(self, ctx: Context, request: election_pb2.ProclaimRequest) -> election_pb2.ProclaimResponse:
@@ -211,8 +204,10 @@ class ConcurrencyApi:
         [get_response] = entered.responses
         return entered, get_response.response_range.kvs[0]
 
-    async def _wait_for_turn(self, ctx: Context, name: bytes, own: mvcc_pb2.KeyValue) -> bool:
-        """Wait until there is no older key under the name. Return whether there was one.
+    async def _wait_for_turn(
+        self, ctx: Context, name: bytes, own: mvcc_pb2.KeyValue, if_gone: Status
+    ) -> rpc_pb2.ResponseHeader | None:
+        """Wait until there is no older key under the name. If there was one, return a header from after the wait.
 
         Only the newest of the older keys is watched, so that a release wakes a single waiter.
 
@@ -232,18 +227,27 @@ class ConcurrencyApi:
                     limit=1,
                 )
                 if not older.kvs:
-                    return waited
+                    break
 
                 waited = True
                 async with aclosing(self._events(older.header.revision, older.kvs[0].key)) as events:
                     async for _, event in events:
                         if event.type == mvcc_pb2.Event.DELETE:
                             break
+            if not waited:
+                return None
+
+            # The lease may have expired during the wait, which deletes the key.
+            current = await self._range(ctx, key=own.key)
         except BaseException:
             # The call may have been cancelled, so the deletion cannot be awaited. The replica completes it regardless.
             with suppress(Refused):
                 self._kv.txn(ctx, _if_created(own.key, own.create_revision, success=[_delete(own.key)]))
             raise
+
+        if not current.kvs:
+            raise Refused(if_gone)
+        return current.header
 
     async def _oldest(self, ctx: Context, name: bytes) -> rpc_pb2.RangeResponse:
         key, range_end = _below(name)

@@ -123,6 +123,7 @@ _ZERO_MEANS_DEFAULT = (
     "auth-token-ttl",
     "auto-compaction-retention",
     "compact-hash-check-time",
+    "grpc-keepalive-timeout",
 )
 """etcd accepts 0 or an empty value for these flags, and generated configuration files contain such values."""
 

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, as_completed
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -123,12 +123,10 @@ class LocalCluster:
             OSError: The directory cannot be created.
         """
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        deadline = time.monotonic() + seconds
 
         # Start all before waiting for any, because a member is not ready until the cluster has a quorum.
-        starting = [(member, self._spawn(member)) for member in self.members if not member.running]
-        for member, ready in starting:
-            _wait_ready(member, ready, deadline)
+        starting = {self._spawn(member): member for member in self.members if not member.running}
+        _wait_ready(starting, seconds)
 
     def _spawn(self, member: MemberProcess) -> Future[bytes]:
         """Start one member, and return a future for its readiness message, which is empty if it exits."""
@@ -222,14 +220,16 @@ def _read_message(pipe: int, message: Future[bytes]) -> None:
         message.set_result(file.read(64))
 
 
-def _wait_ready(member: MemberProcess, ready: Future[bytes], deadline: float) -> None:
-    """Wait for a member's readiness message. Raise `Unavailable` if it exits first or the deadline passes."""
+def _wait_ready(starting: dict[Future[bytes], MemberProcess], seconds: float) -> None:
+    """Wait for the members' readiness messages. Raise `Unavailable` as soon as one exits, or after `seconds`."""
     try:
-        message = ready.result(max(0.0, deadline - time.monotonic()))
+        for ready in as_completed(list(starting), seconds):
+            member = starting.pop(ready)
+            if not ready.result():
+                raise Unavailable(f"member {member.name} ended; {_log_end(member)}")
     except TimeoutError:
+        member = next(iter(starting.values()))
         raise Unavailable(f"member {member.name} was not ready in time; {_log_end(member)}") from None
-    if not message:
-        raise Unavailable(f"member {member.name} ended; {_log_end(member)}")
 
 
 def _log_end(member: MemberProcess) -> str:

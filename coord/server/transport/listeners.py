@@ -124,7 +124,7 @@ def _bind_port(host: str, port: int) -> list[socket.socket]:
         raise ListenError(f"listen tcp {host}:{port}: {error.strerror}") from error
 
     bound: list[socket.socket] = []
-    for family, _, _, _, address in records:
+    for family, _, _, _, address in dict.fromkeys(records):  # /etc/hosts may list an address twice
         try:
             bound.append(_bind(family, (address[0], port, *address[2:])))
         except OSError as error:

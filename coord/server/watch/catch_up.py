@@ -146,6 +146,9 @@ def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list
     while heads and cost < budget:
         # Take the oldest revision's changes from every key that has some.
         main = _oldest_revision(heads)
+        if main > store.revision:  # a command is between two steps, and the index has only some of its changes
+            break
+
         of_revision: list[bytes] = []
         while heads and _oldest_revision(heads) == main:
             rev_keys, key = heappop(heads)

@@ -115,6 +115,22 @@ def test_lease_that_ends_while_waiting(wire, prefix, lease, expected):
     refused_as_unknown(waiting.result, "mutex: session is expired")
 
 
+def test_lease_that_ends_during_a_campaign(wire, prefix, lease, expected):
+    """A waiting candidate's lease is revoked, and then the leader resigns. etcd reports the candidate as elected."""
+    leader = campaign(wire, prefix, lease(), b"a").result().leader
+    candidate = lease()
+    waiting = campaign(wire, prefix, candidate, b"b")
+    until(lambda: len(contenders(wire, prefix)) == 2, "it waits")
+
+    wire.revoke(candidate)
+    wire.call(methods.RESIGN, election_pb2.ResignRequest(leader=leader))
+
+    if expected("election: lease ends while waiting") == "elected":
+        assert waiting.result().leader.key
+        return
+    refused_as_unknown(waiting.result, "election: not leader")
+
+
 def test_errors_have_no_code(wire, prefix):
     """These services report every error as UNKNOWN: an unknown lease, an empty key, no leader, and a missing field."""
     refused_as_unknown(lock(wire, prefix, lease=12345).result, "etcdserver: requested lease not found")

@@ -180,7 +180,7 @@ def test_frames_are_shown_without_source_lines_and_messages():
 
 def test_addresses_lose_only_their_passwords():
     """The password here contains "@" and "/". The addresses in the second group have none, and stay as they are."""
-    for given in ("amqp://ana:p@/ss@host:1", "ana:p@/ss@host:1", "redis://:p@/ss@host"):
+    for given in ("amqp://ana:p@/ss@host:1", "ana:p@/ss@host:1", "redis://:p@/ss@host", "smtp://a@b.c:p@/ss@host"):
         assert address(given) == given.replace("p@/ss", MASK)
     for given in ("host:1", "ssh://ana@host:1", "unix:///run/a@b"):
         assert address(given) == given

@@ -124,6 +124,9 @@ class Simulation:
                 store.put(key, value, lease=0)
                 self.reference.put(key, value)
 
+            if self.random.random() < 0.3:  # a large command pauses between its changes
+                self.random.choice([self.catch_up, self.create, self.progress, self.continue_compaction])()
+
         store.commit()
         self.reference.commit()
 

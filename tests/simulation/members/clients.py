@@ -211,7 +211,8 @@ class Clients:
         txn = pb.TxnRequest(compare=compares, success=[pb.RequestOp(request_delete_range=delete)])
         how = self._random.choice((None, None, (methods.KV_DELETE_RANGE, delete), (methods.KV_TXN, txn)))
 
-        reading = asyncio.gather(*(self._read_bulk(0.05) for _ in range(3)), return_exceptions=True)
+        readers = [self._read_bulk(0.05) for _ in range(3)]
+        reading = asyncio.gather(*readers, self._replay_bulk(), return_exceptions=True)
         try:
             await (self._revoke(lease_id) if how is None else self.call(*how))
             self.counts["large deletions"] += 1
@@ -233,6 +234,19 @@ class Clients:
         found = events_of(response.responses[0].response_range.kvs)
         require(response.succeeded == bool(found), "the compare and the range of a transaction saw different states")
         self._history.reads.append((response.header.revision, b"bulk/", found))
+
+    async def _replay_bulk(self) -> None:
+        """Keep starting watchers on a few keys in the past. Only such a watcher catches up from the index."""
+        create = pb.WatchCreateRequest(**under(b"bulk/10"), start_revision=self._history.watched)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.15), self.channel().stream(methods.WATCH.path) as call:
+                for _ in range(12):
+                    await asyncio.sleep(0.008)
+                    call.send(pb.WatchRequest(create_request=create))
+                while True:
+                    response = pb.WatchResponse.FromString(await call.receive())
+                    newest = max((event.kv.mod_revision for event in response.events), default=0)
+                    require(newest <= response.header.revision, f"a watcher saw the unfinished revision {newest}")
 
     async def flood(self) -> None:
         """Write more bytes at a time than the queues may hold."""
