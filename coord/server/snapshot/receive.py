@@ -47,7 +47,8 @@ class SnapshotReceiver:
     @property
     def progress(self) -> str:
         """A description of the transfer's progress; empty if there is no transfer."""
-        if not self._incoming.is_open:
+        # An interrupted transfer stays open, even if this member then catches up from another leader's log.
+        if self._task is None or self._task.done() or not self._incoming.is_open:
             return ""
         return f"fetching a snapshot from member {self._sender:x}: {self._incoming.amount}"
 
