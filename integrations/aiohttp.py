@@ -27,7 +27,7 @@ _AIOHTTP_VERSION = tuple(int(number) for number in re.findall(r"\d+", aiohttp.__
 def middleware() -> aiohttp.ClientMiddlewareType:
     """A middleware for ``middlewares=`` of `aiohttp.ClientSession`. Several sessions can share it.
 
-    It follows the services until coord's client is closed, so create it once for each event loop.
+    It follows the services until it is garbage-collected or coord's client is closed. Create one for each event loop.
 
     It routes requests for ``*.coord.internal`` to service instances and leaves all others unchanged. In addition to
     aiohttp's errors, a request can raise `NoInstances`. The first request to a service can also raise the errors of

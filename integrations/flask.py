@@ -46,6 +46,8 @@ class Coord:
         def report(day): ...
         ```
 
+        This replaces the application's earlier handlers for these errors, so register your own afterwards.
+
         Raises:
             UsageError: If a setting is unknown or malformed, or the default client is in use with other settings.
         """

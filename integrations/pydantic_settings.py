@@ -28,7 +28,8 @@ def live(
     Args:
         settings: The settings class.
         prefix: Prefix of the keys. ``/app/debug`` is the field `debug`, ``/app/db/host`` the field `host` of `db`.
-        arguments: Values that take precedence over all sources, as in ``Settings(debug=True)``.
+        arguments: Values that take precedence over all sources, as in ``Settings(debug=True)``. Names that are
+            not fields are ignored, so set options such as ``_env_file`` in the class's ``model_config``.
         options: Further arguments of `coord.config`, such as cache_file, on_change and timeout.
 
     Returns:

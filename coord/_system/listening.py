@@ -19,11 +19,13 @@ class Listener(NamedTuple):
         address: Host and port; None for a Unix socket.
         blocking: Whether it is known to be in blocking mode.
         identity: An identifier that is the same in every process that shares the socket.
+        ipv6_only: Whether it is known to be an IPv6 socket that refuses IPv4, as those that asyncio creates do.
     """
 
     address: tuple[str, int] | None
     blocking: bool
     identity: str
+    ipv6_only: bool = False
 
 
 if sys.platform == "linux":
@@ -40,7 +42,9 @@ if sys.platform == "linux":
             with suppress(OSError):
                 if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                     address = None if borrowed.family == socket.AF_UNIX else _address(borrowed.getsockname())
-                    result.append(Listener(address=address, blocking=os.get_blocking(descriptor), identity=identity))
+                    is_ipv6 = borrowed.family == socket.AF_INET6
+                    ipv6_only = is_ipv6 and bool(borrowed.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
+                    result.append(Listener(address, os.get_blocking(descriptor), identity, ipv6_only))
             borrowed.detach()  # otherwise it would close the application's descriptor
         return result
 

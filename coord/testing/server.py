@@ -164,10 +164,15 @@ class FaultyServer:
 
     @contextlib.contextmanager
     def lose_replies(self) -> Iterator[None]:
-        """Apply requests during the ``with`` block, but drop all responses. Then close all connections."""
-        with self._with_link(Link.NO_REPLIES):
-            yield
-        self._started_proxy().break_connections()
+        """Apply requests during the ``with`` block, but drop all responses. Then close all connections.
+
+        A client cannot connect during the block, so send a request just before it, or use `lose_reply`.
+        """
+        try:
+            with self._with_link(Link.NO_REPLIES):
+                yield
+        finally:
+            self._started_proxy().break_connections()
 
     @contextlib.contextmanager
     def freeze(self) -> Iterator[None]:

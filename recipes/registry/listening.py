@@ -19,6 +19,7 @@ from coord._core import fork
 from coord._core.logs import log_fields
 from coord._system import listening
 from coord.errors import UsageError
+from coord.recipes._base.ephemeral import ID_PATTERN
 from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 
 logger = logging.getLogger("coord.registry")
@@ -95,7 +96,7 @@ def reachable_address(service: str, served: str, given: str | None, endpoints: S
     servers = [_host_and_port(endpoint) for endpoint in endpoints if not endpoint.startswith("unix:")]
     remote = [server for server, _ in servers if not _is_loopback(server)]
     if host in ANY_HOST:
-        host = _own_address(host, remote)
+        host = _own_address(host, port, remote)
     address = _join(host, port)
 
     if remote and _is_loopback(host):
@@ -139,6 +140,9 @@ def check_advertised(given: str | None) -> None:
     except (TypeError, ValueError, AttributeError) as error:
         raise UsageError(f"the address {_advertised(given)!r} is not HOST, HOST:PORT, :PORT or a URL") from error
 
+    if port := re.fullmatch(r"[1-9][0-9]{1,4}", _advertised(given)):
+        raise UsageError(f"the address {port[0]!r} would be taken for a host; write ':{port[0]}' to name a port")
+
 
 def _advertised(given: str | None) -> str:
     """Return the address from the argument or the environment; empty if there is none."""
@@ -165,12 +169,14 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def _own_address(wildcard: str, servers: Sequence[str]) -> str:
-    """Return the local address of the default route, or else of the route to one of the servers, or else 127.0.0.1."""
+def _own_address(wildcard: str, port: int | None, servers: Sequence[str]) -> str:
+    """Return the local address of the default route, or else of the route to one of the servers, or else loopback."""
     family = socket.AF_INET6 if wildcard == "::" else socket.AF_INET
+    on_port = [listener for listener in listening.listeners() if listener.address and listener.address[1] == port]
+    ipv6_only = bool(on_port) and all(listener.ipv6_only for listener in on_port)
 
     # These addresses are reserved for documentation, so they normally take the default route.
-    routes = [(socket.AF_INET, "192.0.2.1")]  # an IPv6 socket normally accepts IPv4 too, but not the other way around
+    routes = [] if ipv6_only else [(socket.AF_INET, "192.0.2.1")]
     if family == socket.AF_INET6:
         routes.append((family, "2001:db8::1"))
     routes += [(family, server) for server in servers]
@@ -181,7 +187,7 @@ def _own_address(wildcard: str, servers: Sequence[str]) -> str:
             host = str(probe.getsockname()[0])
             if not _is_loopback(host):
                 return host
-    return "127.0.0.1"
+    return "::1" if ipv6_only else "127.0.0.1"
 
 
 def id_of_address(address: str, layout: Layout) -> str:
@@ -190,7 +196,8 @@ def id_of_address(address: str, layout: Layout) -> str:
     It depends on the hostname too, because hosts can share an address, such as 127.0.0.1.
     """
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
-    if layout in FOREIGN_LAYOUTS and not re.fullmatch(FOREIGN_LAYOUTS[layout].id, name):
+    pattern = FOREIGN_LAYOUTS[layout].id if layout in FOREIGN_LAYOUTS else ID_PATTERN
+    if "@" in address or not re.fullmatch(pattern, name):  # an ID is logged, so it must not show a password
         digest = hashlib.sha256(name.encode()).digest()
         return str(int.from_bytes(digest[:7]))  # every layout accepts digits
     return name

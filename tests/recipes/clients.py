@@ -35,6 +35,8 @@ class IdleHandle:
         self.stopped = True
         self.program.close()
 
+    abandon = stop
+
 
 def client_of(sandbox: Sandbox) -> Client:
     """Add a client to the sandbox."""
@@ -80,6 +82,9 @@ class ThreadHandle:
         self._client.turn.release()
         self._thread.join(10)
         assert not self._thread.is_alive()
+
+    def abandon(self) -> None:
+        """Do nothing: the tests close their views."""
 
 
 class AsyncioClient(Client):

@@ -118,6 +118,8 @@ class LocalCluster:
     def start(self, seconds: float = 60.0) -> None:
         """Start the members that are not running, and wait until all are serving clients.
 
+        On Linux, these members are killed when the calling thread ends, so do not call this from a `threading.Timer`.
+
         Raises:
             Unavailable: A member exited or was not ready in time. The message includes the tail of its log.
             OSError: The directory cannot be created.

@@ -135,8 +135,6 @@ class Serving(Checked):
         self._refusal: RequestRefused | None = None  # why the first registration is being retried
         self._was_refused = False
         self._registration: Registration | None = None
-        self._master = GunicornMaster()
-        self._before_sigterm = BeforeSigterm(self._leave)
         self._task: Background | None = None
         self._warning = warn_if_never_opened(self, f"the registration of {service!r}")
 
@@ -182,6 +180,10 @@ class Serving(Checked):
             raise ClosedError(f"the registration of {self._service!r} is closed")
 
         if self._task is None:
+            # Both describe this process, which may have been forked since the object was created.
+            self._master = GunicornMaster()
+            self._before_sigterm = BeforeSigterm(self._leave)
+
             self._warning.detach()
             self._task = self._client._background(self._serve, name=f"serve {self._service}")
             self._task._get_refusal = lambda: self._refusal

@@ -21,6 +21,9 @@ class Handle:
     def stop(self) -> None:
         """Do nothing: the task is not running."""
 
+    def abandon(self) -> None:
+        """Do nothing, like `stop`."""
+
 
 class Client(DirectBackend):
     """A client whose background tasks are run by the test."""
