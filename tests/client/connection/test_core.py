@@ -47,6 +47,25 @@ def test_a_read_or_an_unsent_write_raises_closed_error_during_close(write: bool,
         core.failed(pending, TransportError(CUT_OFF, sent=sent))
 
 
+@pytest.mark.parametrize(
+    ("answered", "refused", "code"),
+    [
+        (methods.KV_RANGE, methods.KV_TXN, statuses.UNAVAILABLE),
+        (methods.WATCH, methods.WATCH, statuses.UNAVAILABLE),
+        (methods.KV_RANGE, methods.LEASE_GRANT, statuses.UNIMPLEMENTED),  # the proxy may never have had this route
+        (methods.AUTHENTICATE, methods.AUTH_STATUS, statuses.UNIMPLEMENTED),  # etcd 3.4 lacks it
+        (methods.TIMES, methods.TIMES, statuses.UNIMPLEMENTED),  # etcd has replaced the bundled server
+    ],
+)
+def test_only_a_lost_route_counts_as_an_outage(answered: methods.Method, refused: methods.Method, code: int) -> None:
+    core = Core(Settings((ENDPOINT,)), None)
+    assert core.check_route(answered, b"response") == b"response"
+
+    status = core.check_route(refused, Status(statuses.UNIMPLEMENTED, ""))
+    assert isinstance(status, Status)
+    assert status.code == code
+
+
 def simulate_response(core: Core, cluster: int, pinned: Endpoint | None) -> None:
     """Simulate a status response from this cluster."""
     pending = core.begin(Call(methods.STATUS, None, id), None, once=False, pinned=pinned)
