@@ -39,8 +39,10 @@ class _PartialFile:
         self._temporary.replace(self._path)
 
     def close(self) -> None:
-        self._file.close()
-        self._temporary.unlink(missing_ok=True)
+        try:
+            self._file.close()  # writes the buffer, which fails again on a full disk
+        finally:
+            self._temporary.unlink(missing_ok=True)
 
 
 class AsyncMaintenance(Checked):

@@ -164,6 +164,8 @@ def read_file(source: PathOrPem) -> bytes:
     """Return the content of a file. Bytes are returned unchanged."""
     if isinstance(source, bytes):
         return source
+    if "-----BEGIN" in os.fspath(source):  # the error below would quote it, and it may be a private key
+        raise UsageError("got PEM data instead of the path of a file; coord.Tls accepts such data only as bytes")
     try:
         return Path(source).read_bytes()
     except OSError as error:

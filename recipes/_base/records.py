@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Callable
+from copy import deepcopy
+from datetime import UTC, datetime
 from typing import Any, Final, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -26,6 +28,20 @@ def encode_json(value: object, **options: Any) -> bytes:
     if options:
         return json.dumps(value, separators=(",", ":"), **options).encode()
     return _COMPACT.encode(value).encode()
+
+
+def with_utc_times(value: object) -> object:
+    """Return a copy in which all times with a zone are in UTC, or the value itself if it cannot be copied.
+
+    A local time that daylight saving time repeats is never equal to the same moment in another zone (PEP 495).
+    """
+    parts: dict[int, object] = {}  # by ID; `deepcopy` records each part here, and reuses those that it finds
+    try:
+        deepcopy(value, parts)
+        times = {key: part.astimezone(UTC) for key, part in parts.items() if isinstance(part, datetime) and part.tzinfo}
+        return deepcopy(value, times)
+    except Exception:  # noqa: BLE001 - copying runs the model's own code
+        return value
 
 
 def none_if_invalid(parse: Callable[P, T]) -> Callable[P, T | None]:

@@ -97,7 +97,7 @@ class Reporter(EphemeralBase[ProgressPart]):
                 return
             self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
-            part = replace(self._value, state=state, error=_storable(error))
+            part = replace(self._value, state=state, error=_storable(str(error)))
             self._value = part
 
         last_value: bytes | None = part._encode()
@@ -206,7 +206,7 @@ class Progress(Checked):
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {failure}")
 
     def status(self, *, timeout: Timeout = DEFAULT) -> ProgressStatus:
-        """Return the current progress of the job.
+        """Return the current progress of the job. The part of a worker that has crashed is missing from it.
 
         Raises:
             CallTimeout, RequestRefused, ClosedError: If the request fails.

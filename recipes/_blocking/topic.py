@@ -96,7 +96,7 @@ class Topic(Publisher):
 
     Args:
         name: The name of the topic.
-        keep: The minimum number of messages to retain; None to retain all of them.
+        keep: The minimum number of messages to retain, unless they are older than `keep_for`; None for no limit.
         keep_for: The age in seconds at which messages are deleted; None for no limit.
 
     Raises:

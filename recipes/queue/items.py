@@ -6,7 +6,7 @@ from typing import Any
 
 from coord._core.keys import to_bytes
 from coord.errors import UsageError
-from coord.recipes._base.records import encode_json
+from coord.recipes._base.records import encode_json, with_utc_times
 from coord.recipes.queue.storage import Content
 
 
@@ -73,7 +73,7 @@ class ItemModel:
 
         # Instances of a class without its own `__eq__` always differ, so they cannot be checked.
         kind: Any = type(value)
-        if decoded != value and kind.__eq__ is not object.__eq__:
+        if decoded != value and kind.__eq__ is not object.__eq__ and decoded != with_utc_times(value):
             text = f"this {self._name} would arrive changed; check for secrets, excluded fields, subclasses"
             raise UsageError(f"{text} and values that do not have their declared type")
         return encoded, "json"

@@ -124,7 +124,7 @@ def conflicting_increment(sandbox: Sandbox, times: int, key: bytes = b"n") -> Ca
     return work
 
 
-def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
+def test_after_a_conflict_it_reads_and_runs_again() -> None:
     sandbox = Sandbox()
     client = Client(sandbox, number=1)
     sandbox.server.put(b"n", b"1")
@@ -132,9 +132,9 @@ def test_after_a_conflict_it_runs_again_without_new_reads() -> None:
     # Another client multiplies the result by ten during the first two runs: 2 becomes 20, and 21 becomes 210.
     assert client.stm(conflicting_increment(sandbox, times=2)) == 211
 
-    # A failed commit returns the new values, so only the first run reads.
+    # After each pause, one request reads all keys of the previous run.
     kinds = [type(request).__name__ for request in client.requests]
-    assert kinds == ["Get", "Txn", "Txn", "Txn"]
+    assert kinds == ["Get", "Txn", "Txn", "Txn", "Txn", "Txn"]
 
 
 def test_conflicts_in_all_runs_raise() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
@@ -123,6 +124,40 @@ def test_a_rate_limit_raises_its_usual_timeout(world: SimWorld) -> None:
         return bucket.acquire(1, acquire_options(backend, TTL, timeout=2))
 
     assert set(errors_in(run_crowd(world, acquire))) == {WaitTimeout}
+
+
+@pytest.mark.parametrize(("timeout", "served"), [(8, {"request", "patient"}), (2, {"patient"})])
+def test_lasting_overload_starves_nobody(world: SimWorld, timeout: float, served: set[str]) -> None:
+    """The workers of two other clients keep a queue of over three seconds, which a timeout of two never outlasts."""
+    service = world.clients[0]
+    began = world.clock.now()
+    served_late: set[str] = set()
+
+    async def use(backend: Backend, who: str, timeout: float | None) -> None:
+        with suppress(LockTimeout):
+            hold = await WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout))
+            if backend.now() > began + 20:
+                served_late.add(who)
+            await backend.sleep(until=backend.now() + 1)
+            await hold.withdraw()
+
+    async def keep_using(backend: Backend, who: str) -> None:
+        while True:
+            await use(backend, who, None)
+
+    async def receive_requests() -> None:
+        while True:
+            service.start(use(service.backend, "request", timeout))
+            await service.backend.sleep(until=world.clock.now() + 0.3)
+
+    for other in [world.add_client(), world.add_client()] * 2:
+        other.start(keep_using(other.backend, "worker"))
+    service.start(keep_using(service.backend, "patient"))
+    service.start(receive_requests())
+    while world.clock.now() < began + 50:
+        world.step()
+
+    assert served_late == {"worker", *served}
 
 
 def test_a_waiter_with_its_own_ttl_keeps_its_place(world: SimWorld) -> None:
