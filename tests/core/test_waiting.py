@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -14,6 +15,7 @@ from coord._core.waiting import (
     Mailbox,
     acquire_lock,
     async_acquire_lock,
+    async_in_own_thread,
     async_in_thread,
     async_mutex,
     join,
@@ -128,6 +130,29 @@ def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled(
 
     asyncio.run(main())
     assert calls == ["kept"]
+
+
+async def test_a_call_in_its_own_thread_does_not_wait_for_the_default_executor() -> None:
+    """The executor's only thread waits for that very call."""
+    called = threading.Event()
+    executor = ThreadPoolExecutor(1)
+    waiting = executor.submit(called.wait, 20)
+    asyncio.get_running_loop().set_default_executor(executor)
+
+    await async_in_own_thread(called.set)
+    assert waiting.result()
+
+
+@pytest.mark.linux
+async def test_a_call_that_gets_no_thread_of_its_own_uses_the_default_executor() -> None:
+    """The first call leaves an idle thread in that executor."""
+    calls: list[str] = []
+    await asyncio.to_thread(calls.append, "first")
+
+    with no_threads():
+        async with asyncio.timeout(20):
+            await async_in_own_thread(calls.append, "second")
+    assert calls == ["first", "second"]
 
 
 async def test_a_post_from_a_finalizer_wakes_a_task_that_is_about_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.servings import open_servings
 from coord._core.signals import BeforeSigterm
-from coord._core.waiting import in_thread
+from coord._core.waiting import in_own_thread
 from coord.errors import (
     AuthenticationFailed,
     CallTimeout,
@@ -218,7 +218,7 @@ class Serving(Checked):
         """Keep the server registered until the task is stopped. Then let a delayed SIGTERM proceed."""
         try:
             served = self._wait_until_listening(backend)
-            address = in_thread(reachable_address, self._service, served, self._address, backend.endpoints)
+            address = in_own_thread(reachable_address, self._service, served, self._address, backend.endpoints)
             try:
                 self._keep_registered(backend, address)
             finally:
@@ -331,7 +331,7 @@ class Serving(Checked):
         pause = POLL_SECONDS if detects_port(self._address) else inf  # a port that was given needs no checks
         while True:
             run_blocking(backend.sleep(until=backend.now() + pause))
-            in_thread(served_address, self._address)  # a busy server has thousands of sockets
+            in_own_thread(served_address, self._address)  # a busy server has thousands of sockets
             pause = min(1.5 * pause, MAX_PORT_CHECK_SECONDS)
 
     def _hand_over(self, lock: AddressLock, declared: Declared | None) -> None:
