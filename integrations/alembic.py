@@ -65,11 +65,16 @@ def upgrade_once(
     def steps_from(heads: Any) -> list[Any]:
         return script._upgrade_revs(revision, heads)  # private, but what `alembic upgrade` calls
 
+    def includes_target(applied: set[str]) -> bool:
+        # Ask about each revision alone: Alembic refuses one together with its own ancestor, as after a merge.
+        lacking = [{step.info.up_revision_id for step in steps_from((one,))} for one in applied]
+        return not set.intersection(*lacking)
+
     def missing(heads: Any, context: MigrationContext) -> list[Any]:
         """Return the steps that the database lacks. There are none if a newer application has migrated it."""
         ancestors = _known_ancestors(script, heads, lock or _database(context))
         # The two sets differ if the database is at a revision that this application does not have.
-        if ancestors and ancestors != set(heads) and not steps_from(tuple(ancestors)):
+        if ancestors and ancestors != set(heads) and includes_target(ancestors):
             logger.warning("the database is at %s, which is newer than this application", ", ".join(heads))
             return []
         return steps_from(heads)

@@ -80,6 +80,9 @@ class Coord:
         self._readiness: Any = None
         self._has_locks = False
 
+        # With postponed annotations, FastAPI repeats the call in ``Annotated[..., Depends(...)]``, even after startup.
+        self._config_dependencies: list[tuple[object, Callable[[], Coroutine[Any, Any, Any]]]] = []
+
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
         """Connect, start the jobs and register. In a custom lifespan: ``async with coordinator.lifespan(app): yield``.
@@ -192,6 +195,11 @@ class Coord:
             model: A pydantic model, a dataclass, a TypedDict, or `dict`.
             options: Further arguments of `coord.config`, such as defaults, env_prefix and cache_file.
         """
+        if self._client is not None:
+            for arguments, dependency in self._config_dependencies:
+                if arguments == (prefix, model, options):
+                    return dependency
+
         config: Any = None
 
         async def follow() -> None:
@@ -203,6 +211,7 @@ class Coord:
             return cast(T, config.current)
 
         self._configs.append(follow)
+        self._config_dependencies.append(((prefix, model, options), current))
         return current
 
     def every(self, every: float | timedelta | str, *, name: str | None = None, **options: Any) -> Callable[[F], F]:

@@ -101,3 +101,22 @@ def test_an_old_replica_starts_after_a_newer_one_has_migrated(tmp_path, coord_cl
     command.upgrade(application_with("one", "two", "three", "unrecorded"), "head")
     with pytest.raises(CommandError, match="unrecorded"):
         upgrade_once(old)
+
+
+def test_an_old_replica_starts_after_a_merge(tmp_path, coord_client, caplog):
+    """The merge leads back to both of the old version's revisions, of which one is the other's parent."""
+    old = {"one": None, "two": "one"}
+    new = old | {"branch": "one", "merge": ("two", "branch")}
+
+    for folder, revisions in ((tmp_path / "new", new), (tmp_path / "old", old)):
+        (folder / "versions").mkdir(parents=True)
+        (folder / "env.py").write_text(ENV)
+        for name, parents in revisions.items():
+            source = f"revision, down_revision = {name!r}, {parents!r}\ndef upgrade(): pass"
+            (folder / f"versions/{name}.py").write_text(source)
+
+        config = Config(attributes={"url": f"sqlite:///{tmp_path}/db", "tenants": "t"})
+        config.set_main_option("script_location", str(folder))
+        upgrade_once(config)
+
+    assert "the database is at merge, which is newer than this application" in caplog.text

@@ -42,7 +42,8 @@ def default_client() -> AsyncClient:
     the environment.
 
     Close the client before the loop exits to release its locks and leases immediately. Otherwise they are released at
-    interpreter exit, or when another loop's default client is created.
+    interpreter exit, or when another loop's default client is created. If you close neither the loop nor the client,
+    the client and its threads remain until the process exits.
 
     Raises:
         RuntimeError: If no event loop is running.
