@@ -509,3 +509,18 @@ def test_a_ticket_may_be_removed_during_a_garbage_collection_in_the_keeper() -> 
         finally:
             gc.set_threshold(*thresholds)
             gc.callbacks.remove(remove_one)
+
+
+def test_a_forbidden_creation_needs_no_deletion_unless_an_earlier_one_may_have_arrived() -> None:
+    driver = ManualDriver()
+    ledger = driver.keeper.ledger
+    forbidden = ledger.new_ticket(driver.session(), b"n")
+    retried = ledger.new_ticket(driver.session(), b"n")
+    for ticket in (forbidden, retried, retried):
+        ledger.begin_creation(ticket, give_up=driver.clock.now() + 5)
+
+    ledger.creation_forbidden(forbidden, retried)
+
+    assert not ledger.release(forbidden, delete_at=driver.clock.now())
+    assert ledger.release(retried, delete_at=driver.clock.now())
+    assert driver.keeper.tickets == [retried]
