@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any, TypeVar
+
+import click
 
 from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
@@ -20,6 +23,22 @@ T = TypeVar("T")
 
 MAX_CELL = 120
 _MAX_TIMESTAMP = 2**33  # in the year 2242
+_ENDS_WITH_READER = "coord.ends_with_reader"
+
+
+def end_with_reader() -> None:
+    """End the current command once its output is closed, as by `head`. This is for commands that follow changes.
+
+    Any other command discards the rest of its output, so that it finishes its work and exits with the right status.
+    """
+    click.get_current_context().meta[_ENDS_WITH_READER] = True
+
+
+def _reader_has_exited(error: BrokenPipeError) -> None:
+    if _ENDS_WITH_READER in click.get_current_context().meta:
+        raise error
+    with open(os.devnull, "wb") as nowhere:
+        os.dup2(nowhere.fileno(), sys.stdout.fileno())
 
 
 def line(text: str) -> None:
@@ -29,8 +48,11 @@ def line(text: str) -> None:
 
 def verbatim(text: str) -> None:
     """Print a line unchanged and flush it, since the reader of a pipe may be waiting for it."""
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
+    try:
+        sys.stdout.write(text + "\n")
+        sys.stdout.flush()
+    except BrokenPipeError as error:
+        _reader_has_exited(error)
 
 
 def problem(text: str) -> None:
@@ -56,9 +78,12 @@ def error_message(error: BaseException) -> str:
 
 def raw(data: bytes) -> None:
     """Print bytes unchanged, followed by a newline."""
-    sys.stdout.flush()
-    sys.stdout.buffer.write(data + b"\n")
-    sys.stdout.buffer.flush()
+    try:
+        sys.stdout.flush()
+        sys.stdout.buffer.write(data + b"\n")
+        sys.stdout.buffer.flush()
+    except BrokenPipeError as error:
+        _reader_has_exited(error)
 
 
 def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:

@@ -81,7 +81,7 @@ def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
 
     elapsed = time.time() - timestamp
     if abs(elapsed) < 1:
-        text = "just now"
+        text = "just now" if elapsed >= 0 else "now"
     elif elapsed > 0:
         text = f"{duration(elapsed)} ago"
     else:

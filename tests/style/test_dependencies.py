@@ -37,8 +37,7 @@ def test_each_dependency_has_a_reason():
 
 
 def test_no_reason_without_dependency():
-    tools = {"etcd-server", "etcd-client", "setuptools", "grpcio-tools"}  # not installable Python packages
-    report([f"pyproject.toml does not name {name}" for name in sorted(set(explained()) - declared() - tools)])
+    report([f"pyproject.toml does not name {name}" for name in sorted(set(explained()) - declared())])
 
 
 def test_floors_are_those_of_the_project():

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from coord._client import local_server
 from coord._wire.methods import METHODS
 from coord.cli.index import SECTIONS
 from coord.server.run.proxy import FLAGS as PROXY_FLAGS
@@ -53,7 +54,8 @@ def test_all_environment_variables_are_documented() -> None:
 
     files = [path for folder in ("coord", "recipes", "integrations") for path in (ROOT / folder).rglob("*.py")]
     used = {"".join(match) for path in files for match in re.findall(accessed, path.read_text(encoding="utf-8"))}
-    documented = set(re.findall(r"`([A-Z][A-Z_]+|container)`", text("docs/reference/environment.md")))
+    used |= {*local_server._CONTAINER_VARIABLES, *local_server._CONTAINER_DIRECTORIES}
+    documented = set(re.findall(r"`([A-Z][A-Z_0-9]+|container)`", text("docs/reference/environment.md")))
 
     # The page also has these words in capitals, which the search of the source does not find.
     assert used == documented - {"NAME", "ERROR", "ETCD_DATA_DIR", "ETCD_CONFIG_FILE"}

@@ -92,6 +92,8 @@ def put(
         data = b""
     elif value is None:
         data = read_stdin("coord put")
+        if not data:  # typically, the program before the pipe has failed
+            raise click.UsageError('standard input is empty; to store an empty value, pass "" as VALUE')
     else:
         data = os.fsencode(value)
 
@@ -178,6 +180,7 @@ def watch(options: Options, key: str, range_end: str | None, prefix: bool, rev: 
 
     Resumes after server restarts.
     """
+    output.end_with_reader()
     with (
         options.connect() as client,
         client.watch(key, prefix=prefix, range_end=range_end, from_revision=rev, previous=prev_kv) as changes,

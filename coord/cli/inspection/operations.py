@@ -48,7 +48,7 @@ def doctor(options: Options) -> None:
     elif not findings:
         output.line("No problems found.")
         output.line("Checked: the servers, locks, queues, jobs, configurations, instances, and what processes report.")
-        output.line("Invisible: a client without a lease, a frozen process, a hung leader, an election without")
+        output.line("Not detectable: a client without a lease, a frozen process, a hung leader, an election without")
         output.line("candidates, and a service without instances unless a caller reports it.")
         output.line("Not checked: whether instances respond, and repeated crashes; see `coord history`.")
     else:

@@ -99,7 +99,7 @@ def ui(
         _log_changes()
         server = ConsoleServer(console, listener, private=token_file is None)
         mode = "changes allowed" if settings["write"] else "read-only"
-        print(f"coord console ({mode}): {server.url}", flush=True)
+        output.verbatim(f"coord console ({mode}): {server.url}")
         if browser and token_file is None:
             # The URL contains the token, so the browser gets it through a file that only this user can read.
             private_directory = stack.enter_context(tempfile.TemporaryDirectory())

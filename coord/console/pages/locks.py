@@ -70,7 +70,8 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
         raise PermissionDenied("revoking a lease needs write permission on all of its keys")
 
     roles = _roles(page, lease.id)
-    items = [roles.get(key) or f"key {clip(key)}" for key in sorted(lease.keys)[:PAGE_SIZE]]
+    locks_first = sorted(lease.keys, key=lambda key: (key not in roles, key))
+    items = [roles.get(key) or f"key {clip(key)}" for key in locks_first[:PAGE_SIZE]]
     if len(lease.keys) > PAGE_SIZE:
         items.append(f"and {len(lease.keys) - PAGE_SIZE:,} more")
 
@@ -100,7 +101,10 @@ def _roles(page: PageRequest, lease: int) -> dict[bytes, str]:
             if contender.lease != lease:
                 continue
             subject = f"{lock.kind} {clip(lock.name)}"
-            roles[contender.key] = subject if contender.holds else f"its place in the queue of {subject}"
+            if contender.holds:
+                roles[contender.key] = f"{subject}, held by {who(contender)}"
+            else:
+                roles[contender.key] = f"its place in the queue of {subject}"
     return roles
 
 

@@ -59,6 +59,8 @@ class MemberProcess:
     def describe_exit(self) -> str:
         """Return how the member's process has ended, and the last warnings in its log."""
         status = self.process.wait() if self.process else 0
+        if status == -KILL:  # it could not log a reason, so older warnings would only mislead
+            return f"member {self.name} was killed by signal {-status}"
         if status < 0:
             how = f"was killed by signal {-status}"
         else:

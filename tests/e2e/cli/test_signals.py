@@ -63,6 +63,7 @@ TREES = {
     "two steps, SIGINT": Tree(script(TWO_STEPS), SIGINT, "SIGINT", 130),
     "pipeline": Tree(script(f"{STEP} | cat", "sh"), SIGTERM, "SIGTERM", 143),
     "trap": Tree(script(TRAP, "sh"), SIGTERM, "SIGTERM", 3),
+    "trap, shell with a path": Tree(script(TRAP, "/bin/sh"), SIGTERM, "SIGTERM", 3),
     "trap, SIGHUP": Tree(script(TRAP), SIGHUP, "SIGHUP", 3),
     "trap in a login shell": Tree(script("exec -l " + script(TRAP, "bash --noprofile")), SIGTERM, "SIGTERM", 3),
     "cleanup at exit": Tree(script(CLEANUP), SIGTERM, "SIGTERM", 143),
@@ -142,6 +143,20 @@ def test_a_signal_reaches_the_right_processes(
         assert "next step" not in printed
 
 
+def test_sudo_gets_the_signal_from_another_process_group(shared_url: str, tmp_path: Path) -> None:
+    """Before version 1.9.13, it ignores a signal from its own group."""
+    sudo = tmp_path / "sudo"
+    sudo.symlink_to(os.path.realpath(sys.executable))
+
+    with running(f"{COORD} --endpoints {shared_url} lock sudo -- {sudo} -IS {tree_program.__file__} sudo") as (
+        wrapper,
+        _,
+    ):
+        wrapper.terminate()
+
+        assert wrapper.wait(PATIENCE) == 0
+
+
 def test_a_nested_register_keeps_its_drain(shared_url: str, outcome: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORD_ENDPOINTS", shared_url)
     command = f"{COORD} lock nested -- {COORD} register orders a:1 --drain 600 -- {STEP}"
@@ -203,3 +218,26 @@ def test_a_broken_stderr_does_not_change_the_exit_status(unbuffered: str, shared
 
     with coord.connect(shared_url) as client, client.lock("busy"):
         assert subprocess.call(command, stderr=broken_pipe, env=environment, timeout=PATIENCE) == 75
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ("get piped --prefix", 0),
+        ("watch piped --rev 1", 0),
+        ("history --follow", 0),
+        ("services --follow", 0),
+        ("elect --listen piped", 0),
+        ("queue discard piped missing", 1),
+    ],
+)
+def test_a_broken_stdout_does_not_change_the_exit_status(
+    words: str, status: int, shared_url: str, broken_pipe: int
+) -> None:
+    command = shlex.split(f"{COORD} --endpoints {shared_url} {words}")
+
+    with coord.connect(shared_url) as client, client.election("piped").lead("a"), client.register("piped", "a:1"):
+        client.put("piped", "value")
+        client.queue("piped").put("job")
+
+        assert subprocess.call(command, stdout=broken_pipe, timeout=PATIENCE) == status

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -56,8 +57,20 @@ def parent(role: str, command: list[str]) -> None:
     child.wait(timeout=600)
 
 
+def sudo() -> None:
+    """Print "ready PID" and wait for SIGTERM. Fail if it comes from this process group."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    os.write(1, f"ready {os.getpid()}\n".encode())
+
+    sender = signal.sigwaitinfo({signal.SIGTERM}).si_pid
+    with contextlib.suppress(ProcessLookupError):
+        assert os.getpgid(sender) != os.getpgrp()
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "step":
         step(stubborn="stubborn" in sys.argv)
+    elif sys.argv[1] == "sudo":
+        sudo()
     else:
         parent(sys.argv[1], sys.argv[2:])

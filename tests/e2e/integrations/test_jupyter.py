@@ -61,6 +61,13 @@ def test_works(notebook: Notebook, client: coord.Client) -> None:
     notebook.run("with coord.lock('stock', timeout=5): pass")
 
 
+def test_a_waiting_cell_does_not_warn_about_the_event_loop(notebook: Notebook, client: coord.Client) -> None:
+    notebook.run("import warnings; warnings.simplefilter('error', RuntimeWarning)")
+
+    with client.lock("stock"):
+        notebook.run("assert not coord.lock('stock').acquire(timeout=3)")
+
+
 def test_holder_killed(notebook: Notebook, client: coord.Client) -> None:
     """A lock held by a cell is released when its kernel is killed."""
     notebook.run("held = coord.lock('stock', ttl=2).acquire()")
