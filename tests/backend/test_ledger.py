@@ -20,7 +20,7 @@ import pytest
 
 from coord._backend.ledger import BATCH_LIMIT, Ticket, TicketOwner
 from coord._backend.requests import SERVER_REQUEST_TIMEOUT
-from coord.errors import OutcomeUnknown, Unavailable
+from coord.errors import OutcomeUnknown, PermissionDenied, Unavailable
 from coord.ops import Delete
 from tests.backend.keeper_driver import DONE, Commit, ManualDriver, Renew, Revoke
 
@@ -524,3 +524,17 @@ def test_a_forbidden_creation_needs_no_deletion_unless_an_earlier_one_may_have_a
     assert not ledger.release(forbidden, delete_at=driver.clock.now())
     assert ledger.release(retried, delete_at=driver.clock.now())
     assert driver.keeper.tickets == [retried]
+
+
+def test_a_forbidden_deletion_does_not_keep_other_keys_from_being_deleted() -> None:
+    """The user has lost the permission for one of two keys, whose deletions are due together."""
+    driver = ManualDriver()
+    forbidden = created_ticket(driver, b"forbidden")
+    permitted = created_ticket(driver, b"permitted")
+    for ticket in (forbidden, permitted):
+        driver.keeper.ledger.release(ticket, delete_at=driver.clock.now())
+
+    driver.answer(driver.take(Commit), error=PermissionDenied("no", code=7, text="no"))
+
+    retries = deletions_during(driver, seconds=1)
+    assert [deleted_keys(commit) for commit in retries] == [[forbidden.key], [permitted.key]]
