@@ -11,7 +11,8 @@ from unittest.mock import patch
 import pytest
 
 from coord._backend.backend import Backend
-from coord.errors import CallTimeout, CoordError, LockTimeout, WaitTimeout
+from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown, WaitTimeout
+from coord.recipes._base import admission
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules, reader_rules
 from coord.recipes._base.timeouts import acquire_options
 from coord.recipes.counter import CounterOptions, StoredCounter
@@ -126,6 +127,25 @@ def test_a_rate_limit_raises_its_usual_timeout(world: SimWorld) -> None:
     assert set(errors_in(run_crowd(world, acquire))) == {WaitTimeout}
 
 
+def test_a_rate_limit_reports_that_its_tokens_may_have_been_consumed(world: SimWorld) -> None:
+    """The server is reachable, but the response to the update is lost at the deadline."""
+
+    async def acquire(backend: Backend) -> None:
+        bucket = TokenBucket(backend, b"a", Rate(per_second=1000, burst=1000), backend.now)
+
+        async def lose_response(*_arguments: object, **_options: object) -> None:
+            await backend.sleep(until=backend.now() + 3)
+            raise OutcomeUnknown("response lost")
+
+        with patch.object(bucket, "update", lose_response):
+            await bucket.acquire(1, acquire_options(backend, TTL, timeout=2))
+
+    [error] = run_crowd(world, acquire, count=1)
+
+    assert isinstance(error, CallTimeout)
+    assert not error.outcome_known
+
+
 @pytest.mark.parametrize(("timeout", "served"), [(8, {"request", "patient"}), (2, {"patient"})])
 def test_lasting_overload_starves_nobody(world: SimWorld, timeout: float, served: set[str]) -> None:
     """The workers of two other clients keep a queue of over three seconds, which a timeout of two never outlasts."""
@@ -158,6 +178,56 @@ def test_lasting_overload_starves_nobody(world: SimWorld, timeout: float, served
         world.step()
 
     assert served_late == {"worker", *served}
+
+
+@pytest.mark.parametrize(("failures", "overtakes"), [(1, False), (4, False), (5, True)])
+def test_one_new_caller_overtakes_after_five_failures_in_a_row(world: SimWorld, failures: int, overtakes: bool) -> None:
+    """Twenty callers take turns of a second. Some fail after the first, and two more arrive during the next turn."""
+    numbers = iter(range(22))
+    order: list[int] = []
+
+    async def call(backend: Backend) -> None:
+        number = next(numbers)
+
+        async def step(_grace: float) -> None:
+            order.append(number)
+            await backend.sleep(until=backend.now() + 1)
+            if 1 <= number <= failures:
+                raise CallTimeout("too late")
+
+        if number >= 20:
+            await backend.sleep(until=backend.now() + failures + 1.5)
+        await admission.when_admitted(backend, b"a", 1, step, deadline=None)
+
+    run_crowd(world, call, count=22)
+
+    assert order.index(20) == (failures + 2 if overtakes else 20)
+    assert order[-1] == 21
+
+
+def test_a_caller_that_leaves_admits_the_next_while_others_stay(world: SimWorld) -> None:
+    """The first caller keeps its place for long, so the others must take turns in the second place."""
+    durations = iter([100, 1, 1, 1])
+    finished: list[int] = []
+
+    async def call(backend: Backend) -> None:
+        duration = next(durations)
+
+        async def step(_grace: float) -> None:
+            await backend.sleep(until=backend.now() + duration)
+            finished.append(duration)
+
+        await admission.when_admitted(backend, b"a", LIMIT, step, deadline=None)
+
+    run_crowd(world, call, count=4)
+
+    assert finished == [1, 1, 1, 100]
+
+
+def test_a_name_is_forgotten_when_its_last_caller_leaves(world: SimWorld) -> None:
+    run_crowd(world, lock, count=5)
+
+    assert not admission._clients.of(world.clients[0].backend)
 
 
 def test_a_waiter_with_its_own_ttl_keeps_its_place(world: SimWorld) -> None:
