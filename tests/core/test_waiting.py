@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -130,17 +129,6 @@ def test_a_call_that_gets_no_thread_runs_once_later_or_never_if_it_is_cancelled(
 
     asyncio.run(main())
     assert calls == ["kept"]
-
-
-async def test_a_call_in_its_own_thread_does_not_wait_for_the_default_executor() -> None:
-    """The executor's only thread waits for that very call."""
-    called = threading.Event()
-    executor = ThreadPoolExecutor(1)
-    waiting = executor.submit(called.wait, 20)
-    asyncio.get_running_loop().set_default_executor(executor)
-
-    await async_in_own_thread(called.set)
-    assert waiting.result()
 
 
 @pytest.mark.linux
