@@ -36,7 +36,7 @@ def queue_entries(owners: str, below: bytes, below_readers: bytes = b"") -> list
     found = []
     for revision, owner in enumerate(owners, 1):
         start = below_readers if owner.islower() else below
-        value = json.dumps({"host": "h", "pid": 1, "task": owner.upper()}).encode()
+        value = json.dumps({"host": "h", "pid": 1, "client": "c", "task": owner.upper()}).encode()
         key = start + b"/1-%d" % revision
         found.append(KeyValue(key, value, create_revision=revision, mod_revision=revision, version=1, lease=1))
     return found
@@ -252,3 +252,26 @@ def test_a_holder_with_invalid_permits_is_still_listed(stored: bytes) -> None:
         graph = run_blocking(read_graph(client, "pool", deadline=None))
         assert graph.waits() == []
         assert [contender.holds for contender in pool.contenders()] == [True]
+
+
+def crossed_queues(first: bytes, second: bytes) -> LockGraph:
+    """Return two queues in which two leases, whose keys have these values, each wait for the other."""
+    values = {1: first, 2: second}
+    contenders = [(b"a", 1), (b"b", 2), (b"b", 1), (b"a", 2)]
+    items = [
+        KeyValue(b"%s/%x" % (name, lease), values[lease], create_revision=revision, lease=lease)
+        for revision, (name, lease) in enumerate(contenders, 1)
+    ]
+    return LockGraph.from_items(items, revision=4)
+
+
+@pytest.mark.parametrize("value", [b"web%d:8000", b'{"host": "web", "port": %d}', b'{"task": "sync-%d"}'])
+def test_standbys_with_their_own_values_are_not_a_deadlock(value: bytes) -> None:
+    """Two replicas take part in two elections, and each leads one."""
+    assert not crossed_queues(value % 1, value % 2).cycles()
+
+
+def test_mutexes_of_go_can_be_a_deadlock() -> None:
+    [cycle] = crossed_queues(b"", b"").cycles()
+
+    assert [who(wait.waiter) for wait in cycle] == ["lease 1", "lease 2"]
