@@ -30,6 +30,7 @@ from coord.recipes.progress import (
     ProgressPart,
     ProgressStatus,
     StatusMirror,
+    _error_text,
     _storable,
     new_part,
     prepare_part,
@@ -88,7 +89,7 @@ class Reporter(EphemeralBase[ProgressPart]):
         Raises:
             CallTimeout, OutcomeUnknown, RequestRefused, ClusterReset, ClosedError: See `finish`.
         """
-        self._finish(PartState.FAILED, error, timeout)
+        self._finish(PartState.FAILED, _error_text(error), timeout)
 
     def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
         """Replace the live key with one that records the outcome, unless the part has already ended."""
@@ -97,7 +98,7 @@ class Reporter(EphemeralBase[ProgressPart]):
                 return
             self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
-            part = replace(self._value, state=state, error=_storable(str(error)))
+            part = replace(self._value, state=state, error=_storable(error))
             self._value = part
 
         last_value: bytes | None = part._encode()
