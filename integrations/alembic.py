@@ -66,9 +66,10 @@ def upgrade_once(
         return script._upgrade_revs(revision, heads)  # private, but what `alembic upgrade` calls
 
     def includes_target(applied: set[str]) -> bool:
+        """Return whether each migration up to the target is part of at least one of the applied revisions."""
         # Ask about each revision alone: Alembic refuses one together with its own ancestor, as after a merge.
-        lacking = [{step.info.up_revision_id for step in steps_from((one,))} for one in applied]
-        return not set.intersection(*lacking)
+        lacking_in_each = [{step.info.up_revision_id for step in steps_from((head,))} for head in applied]
+        return not set.intersection(*lacking_in_each)
 
     def missing(heads: Any, context: MigrationContext) -> list[Any]:
         """Return the steps that the database lacks. There are none if a newer application has migrated it."""

@@ -79,8 +79,6 @@ class Coord:
         self._serving: Any = None
         self._readiness: Any = None
         self._has_locks = False
-
-        # With postponed annotations, FastAPI repeats the call in ``Annotated[..., Depends(...)]``, even after startup.
         self._config_dependencies: list[tuple[object, Callable[[], Coroutine[Any, Any, Any]]]] = []
 
     @asynccontextmanager
@@ -195,6 +193,8 @@ class Coord:
             model: A pydantic model, a dataclass, a TypedDict, or `dict`.
             options: Further arguments of `coord.config`, such as defaults, env_prefix and cache_file.
         """
+        # FastAPI evaluates a postponed annotation again after startup, when a new dependency would never be loaded.
+        # Until then, each call returns a new one, which a test can override separately.
         if self._client is not None:
             for arguments, dependency in self._config_dependencies:
                 if arguments == (prefix, model, options):

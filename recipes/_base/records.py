@@ -35,7 +35,9 @@ def with_utc_times(value: object) -> object:
 
     A local time that daylight saving time repeats is never equal to the same moment in another zone (PEP 495).
     """
-    parts: dict[int, object] = {}  # by ID; `deepcopy` records each part here, and reuses those that it finds
+    # `deepcopy` records each part that it has copied in its second argument, by ID, and reuses those that are there.
+    # So the first copy finds the times, and the second one replaces them.
+    parts: dict[int, object] = {}
     try:
         deepcopy(value, parts)
         times = {key: part.astimezone(UTC) for key, part in parts.items() if isinstance(part, datetime) and part.tzinfo}
