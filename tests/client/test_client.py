@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import copy
 import pickle
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
 import coord
 from coord import Client
+from coord._client import address, server_address
 from coord._client.address import Endpoint
 from coord._client.settings import connection_settings
 from coord._client.tls import Tls
 from coord._core import clock
 from coord._core.model import Header, ServerStatus
 from coord.errors import Unavailable, UsageError
+from tests.support.both_apis import Api
 
 
 def test_endpoints_in_every_form() -> None:
@@ -192,3 +195,29 @@ def test_public_objects_hide_their_internals() -> None:
         assert public == {"lease", "ttl", "state", "cause", "remaining", "check", "on_lost"}
 
         assert client.lease.grant("1m").ttl == 60
+
+
+@pytest.mark.parametrize("name", ["a,b", "a%2Fb"])
+def test_the_folder_of_an_embedded_server_may_have_any_name(
+    api: Api, socket_directory: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    folder = socket_directory / name
+    folder.mkdir()
+    monkeypatch.setattr("coord._system.local_sockets.temporary_directory", lambda _prefix: str(folder))
+
+    with api.connect("memory://") as client:
+        api.run(client.put("key"))
+
+
+@pytest.mark.parametrize("name", ["a,b", "a%2Fb"])
+def test_the_folder_of_the_local_server_may_have_any_name(
+    socket_directory: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setenv("COORD_LOCAL", "1")
+    monkeypatch.setenv("COORD_LOCAL_DIR", str(socket_directory / name))
+    monkeypatch.setattr(server_address, "warn_local_server", lambda _directory: None)
+
+    found = server_address.find()
+
+    assert found.local is not None
+    assert address.parse(str(found.url)).endpoints == (Endpoint(f"unix:{found.local.socket_path}"),)

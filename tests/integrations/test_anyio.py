@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 import coord
+from coord.testing.server import FaultyServer
 from tests.support.waiting import PATIENCE
 
 Work = Callable[[coord.aio.Guard], Awaitable[None]]
@@ -115,3 +116,24 @@ async def test_closing_in_a_cancelled_scope_waits_for_a_running_job() -> None:
     assert scope.cancelled_caught
 
     assert lost == [False]
+
+
+async def test_a_timeout_while_a_background_block_ends_remains_a_timeout(coord_server: FaultyServer) -> None:
+    """The timeout expires during the cleanup of the leader's function, for which the end of the block waits."""
+    with anyio.CancelScope():  # AnyIO now knows this task, as after a request with httpx
+        await asyncio.sleep(0)
+    started = asyncio.Event()
+    timeout = asyncio.timeout(None)
+
+    async def work(_leader: object) -> None:
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            timeout.reschedule(0)
+            await let_the_loop_run()
+
+    async with coord.aio.connect(coord_server.url, timeout=PATIENCE) as client:
+        with pytest.raises(TimeoutError):
+            async with timeout, client.election("a").leader_only(work).start():
+                await started.wait()

@@ -27,6 +27,7 @@ from coord.recipes._blocking.stm import Transaction
 from coord.recipes._methods import AsyncRecipes
 from coord.recipes.stm import AsyncTransaction
 from tests.recipes.faults import APPLIED, NOT_APPLIED, lose_responses
+from tests.support.both_apis import Api, as_callback, resolve
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 
@@ -135,6 +136,26 @@ def test_after_a_conflict_it_reads_and_runs_again() -> None:
     # After each pause, one request reads all keys of the previous run.
     kinds = [type(request).__name__ for request in client.requests]
     assert kinds == ["Get", "Txn", "Txn", "Txn", "Txn", "Txn"]
+
+
+def test_the_next_run_sees_what_was_written_during_the_pause(api: Api) -> None:
+    """With the values from before the pause, that run would conflict too."""
+    sandbox = Sandbox()
+    client = AsyncClient(sandbox, number=1) if api.is_asyncio else Client(sandbox, number=1)
+    sandbox.server.put(b"n", b"first")
+    client.while_waiting.append(lambda: sandbox.server.put(b"n", b"during the pause"))
+    seen: list[str] = []
+
+    async def work(txn: Any) -> None:
+        item = await resolve(txn.get("n"))
+        seen.append(item.text)
+        txn.put("n", "own")
+        if len(seen) == 1:
+            sandbox.server.put(b"n", b"conflict")
+
+    api.run(client.stm(work if api.is_asyncio else as_callback(work)))
+
+    assert seen == ["first", "during the pause"]
 
 
 def test_conflicts_in_all_runs_raise() -> None:

@@ -12,6 +12,7 @@ import os
 import socket
 import ssl
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -252,3 +253,12 @@ def test_invalid_files(authority: Authority, tmp_path: Path) -> None:
     ):
         with pytest.raises(UsageError, match=message):
             ssl_context(tls)
+
+
+def test_a_private_key_in_place_of_its_path_is_not_quoted(authority: Authority) -> None:
+    cert, key = authority.issue("own")
+
+    with pytest.raises(UsageError, match="only as bytes") as caught:
+        ssl_context(Tls(authority.ca, cert, key.read_text()))
+
+    assert "PRIVATE KEY" not in "".join(traceback.format_exception(caught.value))

@@ -9,11 +9,14 @@ both.
 from __future__ import annotations
 
 import asyncio
+import errno
+import io
 import warnings
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -32,6 +35,7 @@ from coord.errors import (
 from coord.ops import Order, Target, missing, mod_revision, value, version
 from tests.support.both_apis import APIS, Api
 from tests.support.servers import ServerProcess
+from tests.support.waiting import retry_until_response
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -356,6 +360,30 @@ def test_snapshot(api: Api, client: Any, tmp_path: Path) -> None:
     size = api.run(client.maintenance.snapshot(path))
     assert path.stat().st_size == size > 10_000
     assert [entry.name for entry in tmp_path.iterdir()] == ["snapshot"]
+
+
+def test_a_snapshot_that_does_not_fit_leaves_no_file(api: Api, client: Any, tmp_path: Path) -> None:
+    """On a full disk, closing the file fails too, because it writes the buffer."""
+
+    class FileOnFullDisk(io.FileIO):
+        def write(self, _data: Any, /) -> int:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def open_with_large_buffer(descriptor: int, mode: str) -> io.BufferedWriter:
+        return io.BufferedWriter(FileOnFullDisk(descriptor, mode), buffer_size=2**26)
+
+    with patch("os.fdopen", open_with_large_buffer), pytest.raises(OSError, match="No space"):
+        api.run(client.maintenance.snapshot(tmp_path / "snapshot"))
+
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_timeout_of_zero_allows_a_request_for_a_session_or_a_watch(api: Api, client: Any) -> None:
+    """The calls are repeated, because a busy machine may need longer than the second that each one gets."""
+    api.run(client.get("k"))
+
+    assert retry_until_response(lambda: api.run(client.session(timeout=0))).lease
+    assert retry_until_response(lambda: api.run(client.watch("k", timeout=0).open())).revision
 
 
 def test_repr(api: Api, client: Any, server: ServerProcess, prefix: bytes) -> None:

@@ -19,19 +19,22 @@ import gc
 import itertools
 import json
 import os
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import ClusterReset, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
+from coord.errors import CallTimeout, ClusterReset, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.election.election import Election
 from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes.election.candidacy import RoleReport
+from coord.recipes.election.candidacy import RoleReport, RoleTransition
+from coord.recipes.election.election import AsyncElection
 from tests.recipes.election.helpers import Client, OtherCandidate, client_of, keys
+from tests.support.both_apis import Api
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 # --- leading
@@ -259,6 +262,62 @@ def test_transitions_pause_after_an_error() -> None:
     before = client.now()
     assert next(received).report is RoleReport.STILL_FOLLOWER
     assert client.now() > before
+
+
+def delay_transactions(client: DirectBackend, seconds: float) -> None:
+    """Let each transaction take this long, or time out at its deadline."""
+    commit = client._commit
+
+    async def delayed(request: Txn, *, deadline: float | None) -> Any:
+        assert deadline is not None
+        client.sandbox.clock.move_to(min(client.now() + seconds, deadline))
+        if client.now() >= deadline:
+            raise CallTimeout("too late")
+        return await commit(request, deadline=deadline)
+
+    client._commit = delayed  # type: ignore[method-assign]  # stands in for the network
+
+
+def follow(api: Api, client: DirectBackend, interval: float) -> Callable[[], RoleReport]:
+    """Join an election that has a leader, and return a function that waits for the next report."""
+    kind = AsyncElection if api.is_asyncio else Election
+    roles: Any = kind(client, "cron").transitions("me", interval=interval)
+
+    def next_report() -> RoleReport:
+        role: RoleTransition[Any] = api.run(anext(roles)) if api.is_asyncio else next(roles)
+        return role.report
+
+    assert next_report() is RoleReport.FIRST_FOLLOWER
+    return next_report
+
+
+def test_a_follower_takes_over_although_requests_take_longer_than_its_interval(api: Api) -> None:
+    sandbox = Sandbox()
+    client = client_of(sandbox)
+    leader = Election(client_of(sandbox), "cron").campaign()
+    next_report = follow(api, client, interval=0.05)
+
+    delay_transactions(client, seconds=0.08)
+    leader.resign()
+
+    # It may have to wait for the next renewal of its lease, after five seconds.
+    for _ in range(150):
+        client.keep()
+        if next_report() is RoleReport.TURNED_LEADER:
+            return
+    pytest.fail("the follower never took over")
+
+
+def test_a_follower_keeps_its_interval_during_an_outage(api: Api) -> None:
+    sandbox = Sandbox()
+    client = client_of(sandbox)
+    with Election(client_of(sandbox), "cron").lead():
+        next_report = follow(api, client, interval=0.05)
+        delay_transactions(client, seconds=3600)
+
+        began = client.now()
+        assert {next_report() for _ in range(20)} == {RoleReport.STILL_FOLLOWER}
+        assert client.now() - began == pytest.approx(1)
 
 
 def test_a_term_of_transitions_leaves_no_watch(monkeypatch: pytest.MonkeyPatch) -> None:

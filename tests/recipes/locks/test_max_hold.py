@@ -19,6 +19,8 @@ from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes.locks.rlock import AsyncRLock
+from tests.support.both_apis import Api
 from tests.support.direct_backend import DirectBackend, Sandbox
 
 KINDS: dict[str, Callable[..., Any]] = {
@@ -85,3 +87,22 @@ def test_invalid_arguments(options: dict[str, Any]) -> None:
     (option_name,) = options
     with pytest.raises(UsageError, match=option_name):
         Lock(Sandbox().client(), "stock", **options)
+
+
+@pytest.mark.parametrize("limits", [(20, None), (None, 20)], ids=["outer limit", "inner limit"])
+def test_a_nested_guard_without_a_limit_restarts_the_timer_but_never_shortens_it(
+    api: Api, limits: tuple[int | None, int | None]
+) -> None:
+    client = Sandbox().client()
+    kind = AsyncRLock if api.is_asyncio else RLock
+    guards = {limit: api.run(kind(client, "stock", owner="me", max_hold=limit).acquire()) for limit in limits}
+    unlimited = guards[None]
+
+    sleep(client, seconds=19)
+    unlimited.extend()
+    unlimited.extend(1)
+    sleep(client, seconds=19)
+    unlimited.check()
+
+    sleep(client, seconds=2)
+    assert unlimited.cause == "overdue"

@@ -10,6 +10,7 @@ import traceback
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr
@@ -58,6 +59,18 @@ def test_put_refuses_what_would_not_arrive_unchanged(sandbox: Sandbox) -> None:
         mail_queue(sandbox, Login(userName="alice", password=SecretStr("x")), model=Login)
 
     assert mail_queue(sandbox).empty()
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_a_local_time_is_accepted_in_the_hour_that_is_repeated(sandbox: Sandbox, fold: int) -> None:
+    """Python never considers such a time equal to the decoded one, which has a fixed offset."""
+    at = datetime(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    [received] = drain(mail_queue(sandbox, Mail("alice", at, {}), model=Mail))
+    assert received.at.timestamp() == at.timestamp()
+
+    with pytest.raises(UsageError, match="would arrive changed"):
+        mail_queue(sandbox, (at, SecretStr("x")), model=tuple[datetime, SecretStr])
 
 
 def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: pytest.LogCaptureFixture) -> None:
