@@ -19,7 +19,7 @@ class Difference(NamedTuple):
         case: The name by which tests look the case up.
         bundled: The result on the bundled server, and on any server not listed in `others`.
         others: Results that differ, by server type.
-        why: The etcd release that changed the behavior, or what differs here.
+        why: The difference in full sentences, for the page on compatibility. Related cases may share one text.
         about: Methods and URLs for which the bundled server differs from the latest etcd.
     """
 
@@ -34,9 +34,19 @@ class Difference(NamedTuple):
         return self.others.get(kind, self.bundled)
 
 
-_PROGRESS = "since 3.4.25, dropped unless the stream has watchers and all of them are synced"
+_NEGATIVE_START = (
+    "Before 3.4.38, etcd accepts a watch with a negative `start_revision` and then cancels it, instead of refusing it."
+)
 
-_SLOW_JSON = "converting it would delay other clients; gRPC has no such limit"
+_PROGRESS = (
+    "Before 3.4.25, etcd responds to a request for a watch's progress even if the stream has no watch, or has one"
+    " that starts at a future revision."
+)
+
+_SLOW_JSON = (
+    "The JSON API refuses a request with more than 20,000 values, and a request of over 64 KiB for a streaming "
+    "call. Converting such requests would delay other clients, so send them with gRPC."
+)
 
 _SINCE_36 = "etcd34", "etcd35"  # servers with the old behavior
 _ALL = (*_SINCE_36, "etcd36", "etcd37")
@@ -46,37 +56,62 @@ DIFFERENCES: tuple[Difference, ...] = (
         "ids after losing the data",
         "new",
         dict.fromkeys(_ALL, "same"),
-        "random, not hashes of the peer URLs",
+        "If you start a server again without its data, its member ID and cluster ID change. etcd gets the same IDs "
+        "again, because it derives them from its URLs.",
         ("/etcdserverpb.Cluster/MemberList",),
     ),
-    Difference("range: unknown sort_order", "refused", dict.fromkeys(_SINCE_36, "ignored"), "checked since 3.6"),
-    Difference("range: unknown sort_target", "refused", dict.fromkeys(_SINCE_36, CRASH), "checked since 3.6"),
+    Difference(
+        "range: unknown sort_order",
+        "refused",
+        dict.fromkeys(_SINCE_36, "ignored"),
+        "Before 3.6, etcd ignores an invalid `sort_order` in a read, instead of refusing the request.",
+    ),
+    Difference(
+        "range: unknown sort_target",
+        "refused",
+        dict.fromkeys(_SINCE_36, CRASH),
+        "Before 3.6, etcd crashes if a read has an invalid `sort_target`.",
+    ),
     Difference(
         "range: lease of a keys-only read",
         "missing",
         dict.fromkeys(("etcd34", "etcd35", "etcd36"), "there"),
-        "since 3.7, served from the index, which does not store leases",
+        "Before 3.7, a read with `keys_only` also returns the lease of each key.",
     ),
-    Difference("watch: negative start_revision", "one reply", {"etcd34": "two replies"}, "changed in 3.4.38"),
+    Difference("watch: negative start_revision", "one reply", {"etcd34": "two replies"}, _NEGATIVE_START),
     Difference(
         "watch: negative start_revision, never compacted",
         "refused",
         {"etcd34": "created"},
-        "refused since 3.4.38; previously cancelled with compact_revision -1",
+        _NEGATIVE_START,
     ),
     Difference("watch: progress without watchers", "dropped", {"etcd34": "answered"}, _PROGRESS),
     Difference("watch: progress after the last cancel", "dropped", {"etcd34": "answered"}, _PROGRESS),
     Difference("watch: progress with a future watcher", "dropped", {"etcd34": "answered"}, _PROGRESS),
-    Difference("alarm: unknown type", "told", {"etcd35": CRASH}, "3.5 panics on a status request"),
-    Difference("lock: lease ends while waiting", "refused", {"etcd34": "acquired"}, "checked since 3.5"),
+    Difference(
+        "alarm: unknown type",
+        "told",
+        {"etcd35": CRASH},
+        "If a client raises an alarm of an unknown type, etcd 3.5 crashes when it is next asked for its status.",
+    ),
+    Difference(
+        "lock: lease ends while waiting",
+        "refused",
+        {"etcd34": "acquired"},
+        "If the lease of a waiting `Lock` call ends, etcd 3.4 later reports that the caller has acquired the lock, "
+        "although another caller can hold it too. coord's own locks do not use this call.",
+    ),
     Difference(
         "election: lease ends while waiting",
         "refused",
         dict.fromkeys(_ALL, "elected"),
-        "the next candidate is elected too",
+        "If the lease of a waiting `Campaign` call ends, the call fails. etcd later reports that candidate as "
+        "elected, so two candidates can believe that they lead. coord's own elections do not use this call.",
         ("/v3electionpb.Election/Campaign",),
     ),
-    Difference("alarm: header", "filled", {"etcd34": "missing"}, "filled since 3.5"),
+    Difference(
+        "alarm: header", "filled", {"etcd34": "missing"}, "In etcd 3.4, the response to `Alarm` has an empty header."
+    ),
     Difference(
         "methods: not served",
         frozenset(),
@@ -92,54 +127,78 @@ DIFFERENCES: tuple[Difference, ...] = (
             "etcd36": frozenset({"/etcdserverpb.KV/RangeStream"}),
             "etcd37": frozenset(),
         },
-        "older releases return UNIMPLEMENTED for newer methods",
+        "Before 3.7, etcd lacks the call `RangeStream`. etcd 3.4 also lacks `AuthStatus` and `Downgrade`.",
     ),
-    Difference("learner: refusal", "FAILED_PRECONDITION", dict.fromkeys(_SINCE_36, "UNAVAILABLE"), "changed in 3.6"),
+    Difference(
+        "learner: refusal",
+        "FAILED_PRECONDITION",
+        dict.fromkeys(_SINCE_36, "UNAVAILABLE"),
+        "A learner is a new member that does not vote yet. Before 3.6, it refuses requests with UNAVAILABLE instead "
+        "of FAILED_PRECONDITION.",
+    ),
     Difference(
         "learner: snapshot",
         "answered",
         {"etcd34": "refused"},
-        "allowed since 3.5",
+        "In etcd 3.4, you cannot save a snapshot from a learner.",
     ),
     Difference(
         "downgrade: begin",
         "INVALID_ARGUMENT",
         {"etcd34": "UNIMPLEMENTED", "etcd35": "UNAVAILABLE", "etcd36": "accepted", "etcd37": "accepted"},
-        "there is no older format to downgrade to; 3.5.36 begins, but never responds",
+        "`Downgrade` refuses to start a downgrade, with INVALID_ARGUMENT, because coord has no older format.",
         ("/etcdserverpb.Maintenance/Downgrade",),
     ),
     Difference(
         "hash: after a change of roles",
         "same",
         dict.fromkeys(_ALL, "different"),
-        "the hash covers only the keys, like HashKV",
+        "`Hash` covers only the keys, like `HashKV`. In etcd, the hash also changes when you change a role.",
         ("/etcdserverpb.Maintenance/Hash",),
     ),
     Difference(
         "hash of keys: at the revision of a compaction",
         "computed",
         {"etcd34": "refused", **dict.fromkeys(("etcd35", "etcd36", "etcd37"), "remembered")},
-        "etcd hashes all keys during each compaction, which would take too long in Python",
+        "If you ask `HashKV` for the revision of a compaction, the server hashes the data that remains. etcd returns "
+        "the hash from before that compaction.",
         ("/etcdserverpb.Maintenance/HashKV",),
     ),
-    Difference("http: addresses of its own", "served", {"etcd34": CRASH}, "3.4.23 does not have these flags"),
-    Difference("http: /livez and /readyz", "served", {"etcd34": "missing"}, "served since 3.4.29"),
     Difference(
-        "http: fields of an error", "code, message", dict.fromkeys(_SINCE_36, "code, error, message"), "changed in 3.6"
+        "http: addresses of its own",
+        "served",
+        {"etcd34": CRASH},
+        "etcd 3.4.23 lacks the flag `--listen-client-http-urls`.",
     ),
-    Difference("http: unknown URL, GET of a call", "404, 501", dict.fromkeys(_SINCE_36, "404, 405"), "changed in 3.6"),
+    Difference(
+        "http: /livez and /readyz", "served", {"etcd34": "missing"}, "Before 3.4.29, etcd lacks `/livez` and `/readyz`."
+    ),
+    Difference(
+        "http: fields of an error",
+        "code, message",
+        dict.fromkeys(_SINCE_36, "code, error, message"),
+        "Before 3.6, an error in the JSON API has the field `error` in addition to `code` and `message`.",
+    ),
+    Difference(
+        "http: unknown URL, GET of a call",
+        "404, 501",
+        dict.fromkeys(_SINCE_36, "404, 405"),
+        "Before 3.6, the JSON API responds to a GET request with status 405 instead of 501.",
+    ),
     Difference(
         "http: web page, loopback address",
         "refused",
         dict.fromkeys(_ALL, "answered"),
-        "any page that a user of the machine visits could change the data; see --cors and --host-whitelist",
+        "On a loopback address, the server refuses HTTP requests that come from web pages, because any page that you "
+        "visit could otherwise change your data. To allow a page, use `--cors` and `--host-whitelist`.",
         ("/v3/…",),
     ),
     Difference(
         "http: malformed request of a stream",
         "refused",
         dict.fromkeys(_ALL, "ignored"),
-        "the client gets an error instead of waiting for a response",
+        "If a streaming call of the JSON API gets a malformed request, the server responds with an error. etcd "
+        "ignores the request.",
         ("/v3/…",),
     ),
     *(
@@ -147,7 +206,11 @@ DIFFERENCES: tuple[Difference, ...] = (
         for case in ("request of a stream above 64 KiB", "request with more than 20,000 JSON values")
     ),
     Difference(
-        "http: WebSocket", "refused", dict.fromkeys(_ALL, "accepted"), "streams work with plain HTTP", ("/v3/…",)
+        "http: WebSocket",
+        "refused",
+        dict.fromkeys(_ALL, "accepted"),
+        "The JSON API does not accept WebSockets. Its streaming calls work over plain HTTP.",
+        ("/v3/…",),
     ),
 )
 

@@ -60,7 +60,8 @@ SELECTION = (
 NOT_APPLICABLE = {
     "They downgrade a cluster, or mix releases of etcd.": "TestDowngradeUpgrade* TestDowngradeCancellation* "
     "TestMixVersions* TestReleaseUpgrade* TestClusterUpgradeAfterPromotingMembers TestV2DeprecationSnapshot*",
-    "They need failures that gofail builds into etcd.": "TestDefragNoSpace TestFailoverOnDefrag TestHTTPHealthHandler "
+    "They need a special build of etcd that injects failures.": "TestDefragNoSpace TestFailoverOnDefrag "
+    "TestHTTPHealthHandler "
     "TestHTTPLivezReadyzHandler TestRecoverSnapshotBackend TestReproduce17780 TestReproduce19406 TestIssue20271 "
     "TestSnapDB* TestLeaseRevoke_* TestLeaseRevokeDuringRenew TestResumeCompactionOnTombstone",
     "They open etcd's file `member/snap/db`.": "TestEtcdCorruptHash TestPeriodicCheckDetectsCorruption "
@@ -72,14 +73,14 @@ NOT_APPLICABLE = {
 """Tests that only etcd can pass, which are not counted. Maps reasons to name patterns."""
 
 FAILING = {
-    "coord does not keep the hashes of compactions. Its check after a compaction hashes all data.": (
+    "They expect the hash that etcd saves during each compaction. coord computes its hashes afterwards instead.": (
         "TestVerifyHashKVAfterCompactAndDefrag TestCompactHashCheckDetectCorruptionInterrupt*"
     ),
-    "One address cannot be both `http://` and `https://`.": "TestConnectionMultiplexing",
+    "coord cannot serve both `http://` and `https://` on one address.": "TestConnectionMultiplexing",
     "It starts the server on a directory that `etcdutl` restored. Use `coord snapshot restore`.": (
         "TestRestoreCompactionRevBump"
     ),
-    "`/metrics` has only what this server measures.": "TestNoMetricsMissing",
+    "coord lacks some of etcd's metrics.": "TestNoMetricsMissing",
     "They wait for etcd's messages about flags that have no effect here.": (
         "TestBootstrapDefragFlag TestEtcdDeprecatedFlags TestV2DeprecationEnforceDefaultValue TestV2DeprecationNotYet"
     ),
@@ -90,9 +91,9 @@ FAILING = {
         "TestEtcdPeerLocalAddr"
     ),
     "They need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "TestClusterOf3UsingV3Discovery_*",
-    "It founds a cluster with two of its three members.": "TestEtcdPeerNameAuth",
+    "It starts a new cluster with only two of its three members, whereas coord needs all.": "TestEtcdPeerNameAuth",
     "It expects the cluster and member IDs that etcd derives from the peer URLs.": "TestCtlV3GetFormat",
-    "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
+    "It reads an example file that is not distributed with etcd's tests.": "TestEtcdExampleConfig",
 }
 """Known failures, which are counted as such. Maps reasons to name patterns."""
 
