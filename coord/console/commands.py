@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from coord import Tls
+from coord._core.redaction import without_credentials
 from coord.console.masking import MASK
 
 _MAX_WORD: Final = 200
-_CREDENTIALS: Final = re.compile(r"^(?!\s*(?:unixs?|file):/)(\s*\w+://)?.*@")
-"""Matches a scheme and the user and password after it. A path may contain "@", so sockets and folders never match."""
+_PATH_SCHEMES: Final = ("unix:/", "unixs:/", "file:/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,8 @@ def connection_options(url: str | Sequence[str] | None, tls: Tls | None) -> list
     """Return the global options that select the console's cluster. Passwords and PEM contents are left out."""
     options = []
     if endpoints := endpoints_of(url):
-        options.append(f"--endpoints={_without_credentials(endpoints)}")
+        shown = [_without_login(endpoint.strip()) for endpoint in endpoints.split(",")]
+        options.append(f"--endpoints={','.join(shown)}")
     if tls is None:
         return options
 
@@ -66,5 +66,7 @@ def connection_options(url: str | Sequence[str] | None, tls: Tls | None) -> list
     return options
 
 
-def _without_credentials(endpoints: str) -> str:
-    return ",".join(_CREDENTIALS.sub(r"\1", endpoint) for endpoint in endpoints.split(","))
+def _without_login(endpoint: str) -> str:
+    if endpoint.startswith(_PATH_SCHEMES):  # an "@" in a path does not end a login
+        return endpoint
+    return without_credentials(endpoint)

@@ -6,14 +6,13 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from coord._core.redaction import with_masked_password
 from coord.console.schemas import SchemaIndex
 
 MASK: Final = "••••••••"
 
-_PASSWORD: Final = re.compile(r"^((?:[\w+.-]*://)?[^:/]*:)(?!//).*@", re.DOTALL)
 _EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
 _FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
-_PASSWORD_PARAMETER: Final = re.compile(r"([?&;]\w*password=)[^&]+", re.IGNORECASE)
 _CONTEXT: Final = 20
 
 
@@ -115,8 +114,7 @@ def _excerpt(text: str, start: int, end: int, limit: int) -> str:
 
 def address(value: str | bytes, limit: int = 120) -> str:
     """Format an address or a URL without its password."""
-    text = _PASSWORD_PARAMETER.sub(rf"\1{MASK}", as_text(value))
-    return clip(_PASSWORD.sub(rf"\1{MASK}@", text), limit)
+    return clip(with_masked_password(as_text(value), MASK), limit)
 
 
 def clip(value: object, limit: int = 120) -> str:

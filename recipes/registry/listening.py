@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 from coord._core import fork
 from coord._core.logs import log_fields
+from coord._core.redaction import without_credentials
 from coord._system import listening
 from coord.errors import UsageError
 from coord.recipes._base.ephemeral import ID_PATTERN
@@ -127,7 +128,7 @@ def warn_not_listening(service: str, given: str | None) -> None:
         "%r is not registered yet: its server is not listening on %s (TCP ports of this process: %s). If clients"
         " connect through a proxy, give its address as 'HOST:PORT'",
         service,
-        _advertised(given) or "a port",
+        without_credentials(_advertised(given)) or "a port",
         ", ".join(map(str, ports)) or "none",
         extra=log_fields(event="not_listening", name=service),
     )
@@ -197,7 +198,8 @@ def id_of_address(address: str, layout: Layout) -> str:
     """
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
     pattern = FOREIGN_LAYOUTS[layout].id if layout in FOREIGN_LAYOUTS else ID_PATTERN
-    if "@" in address or not re.fullmatch(pattern, name):  # an ID is logged, so it must not show a password
+    has_credentials = without_credentials(address) != address  # an ID is shown where the address is redacted
+    if has_credentials or not re.fullmatch(pattern, name):
         digest = hashlib.sha256(name.encode()).digest()
         return str(int.from_bytes(digest[:7]))  # every layout accepts digits
     return name

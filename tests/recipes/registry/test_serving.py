@@ -116,6 +116,31 @@ def test_an_id_of_none_is_the_default_id_which_all_workers_share(monkeypatch, co
     assert instance.id == listening.id_of_address("127.0.0.1:80", "coord")
 
 
+def test_a_server_with_a_long_name_is_registered(port, coord_client):
+    address = f"https://{'orders.' * 40}example/"
+    with coord_client.serving("orders", address, drain=0):
+        (instance,) = until(lambda: coord_client.instances("orders"), "it is registered")
+    assert instance.address == address
+
+
+def test_an_ordinary_default_id_shows_the_address():
+    assert listening.id_of_address("127.0.0.1:80", "coord").startswith("127.0.0.1-80-")
+
+
+def test_a_port_without_its_colon_is_refused(coord_client, monkeypatch):
+    with pytest.raises(coord.UsageError, match="write ':8000'"):
+        coord_client.serving("orders", "8000")
+
+    monkeypatch.setenv("COORD_ADVERTISE", "8000")
+    with pytest.raises(coord.UsageError, match="write ':8000'"):
+        coord_client.serving("orders")
+
+
+def test_the_warning_about_a_missing_socket_has_no_password(caplog):
+    listening.warn_not_listening("broker", "amqp://ana:secret@broker")
+    assert "not listening on amqp://broker " in caplog.text
+
+
 def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, caplog, coord_client):
     """The first port to open may be the wrong one, such as that for metrics. A registration that names its port is
     unaffected.
