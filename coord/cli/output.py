@@ -27,16 +27,20 @@ _ENDS_WITH_READER = "coord.ends_with_reader"
 
 
 def end_with_reader() -> None:
-    """End the current command once its output is closed, as by `head`. This is for commands that follow changes.
+    """End the current command when it next prints after its output was closed, as by `head`.
 
+    This is for commands that follow changes, or that announce a lock and then hold it until they are interrupted.
     Any other command discards the rest of its output, so that it finishes its work and exits with the right status.
     """
     click.get_current_context().meta[_ENDS_WITH_READER] = True
 
 
 def _reader_has_exited(error: BrokenPipeError) -> None:
-    if _ENDS_WITH_READER in click.get_current_context().meta:
+    """Raise `error` after `end_with_reader`. Otherwise, discard all further output."""
+    context = click.get_current_context(silent=True)  # there is none in other threads
+    if context is not None and _ENDS_WITH_READER in context.meta:
         raise error
+
     with open(os.devnull, "wb") as nowhere:
         os.dup2(nowhere.fileno(), sys.stdout.fileno())
 

@@ -67,6 +67,7 @@ TREES = {
     "trap, SIGHUP": Tree(script(TRAP), SIGHUP, "SIGHUP", 3),
     "trap in a login shell": Tree(script("exec -l " + script(TRAP, "bash --noprofile")), SIGTERM, "SIGTERM", 3),
     "cleanup at exit": Tree(script(CLEANUP), SIGTERM, "SIGTERM", 143),
+    "no handler, SIGHUP": Tree(f"{PROGRAM} plain {STEP}", SIGHUP, "SIGHUP", 129),
     "handler that waits": Tree(WAITER, SIGTERM, "finished", waits=True),
     "handler that waits, SIGINT": Tree(WAITER, SIGINT, "SIGINT", 0),
     "handler that waits, SIGQUIT": Tree(WAITER, SIGQUIT, "SIGQUIT", 0),
@@ -147,11 +148,9 @@ def test_sudo_gets_the_signal_from_another_process_group(shared_url: str, tmp_pa
     """Before version 1.9.13, it ignores a signal from its own group."""
     sudo = tmp_path / "sudo"
     sudo.symlink_to(os.path.realpath(sys.executable))
+    command = f"{sudo} -IS {tree_program.__file__} sudo"
 
-    with running(f"{COORD} --endpoints {shared_url} lock sudo -- {sudo} -IS {tree_program.__file__} sudo") as (
-        wrapper,
-        _,
-    ):
+    with running(f"{COORD} --endpoints {shared_url} lock sudo -- {command}") as (wrapper, _):
         wrapper.terminate()
 
         assert wrapper.wait(PATIENCE) == 0
@@ -241,3 +240,44 @@ def test_a_broken_stdout_does_not_change_the_exit_status(
         client.queue("piped").put("job")
 
         assert subprocess.call(command, stdout=broken_pipe, timeout=PATIENCE) == status
+
+
+def test_a_closed_stderr_does_not_abort_a_command(shared_url: str) -> None:
+    command = f"{COORD} --endpoints {shared_url} lock --no-wait busy -- true 2>&-"
+
+    with coord.connect(shared_url) as client, client.lock("busy"):
+        assert subprocess.call(["sh", "-c", command], timeout=PATIENCE) == 75
+
+
+@pytest.mark.parametrize("words", ["lock orphan", "elect orphan value"])
+def test_the_lock_is_released_if_the_pipe_was_closed_during_the_wait(words: str, shared_url: str) -> None:
+    """The script that started the command has died, so nothing else would end it."""
+    command = shlex.split(f"{COORD} --endpoints {shared_url} {words}")
+
+    with coord.connect(shared_url, timeout=PATIENCE) as client:
+        holder = client.lock("orphan").acquire()
+        assert holder
+
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as orphan:
+            try:
+                until(lambda: len(client.range("orphan/", prefix=True).items) == 2, "the command waits")
+                assert orphan.stdout is not None
+                orphan.stdout.close()
+                holder.release()
+
+                assert orphan.wait(PATIENCE) == 0
+            finally:
+                orphan.kill()
+
+        assert not client.range("orphan/", prefix=True).items
+
+
+def test_a_broken_stdout_does_not_interrupt_a_renewal_of_certificates(tmp_path: Path, broken_pipe: int) -> None:
+    folder = tmp_path / "prod"
+    subprocess.run(shlex.split(f"{COORD} cluster init {folder} a=a.test b=b.test c=c.test"), check=True)
+    before = {path: path.read_bytes() for path in folder.glob("[abc]/tls.crt")}
+
+    subprocess.run(shlex.split(f"{COORD} cluster renew {folder}"), stdout=broken_pipe, check=True)
+
+    assert len(before) == 3
+    assert all(path.read_bytes() != old for path, old in before.items())

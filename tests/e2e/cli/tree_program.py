@@ -70,6 +70,8 @@ def sudo() -> None:
 if __name__ == "__main__":
     if sys.argv[1] == "step":
         step(stubborn="stubborn" in sys.argv)
+    elif sys.argv[1] == "plain":  # a parent without signal handlers
+        subprocess.run(sys.argv[2:], check=False)
     elif sys.argv[1] == "sudo":
         sudo()
     else:
