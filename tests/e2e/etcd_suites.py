@@ -118,10 +118,7 @@ def main() -> int:
     try:
         _check_namespaces()
         sources = _prepare()
-    except NoNamespaces as missing:
-        print(f"skipped, NO TEST RAN: {missing}")
-        return 0
-    except GoMissing as missing:
+    except (NoNamespaces, GoMissing) as missing:
         print(f"skipped, NO TEST RAN: {missing}")
         return int(os.environ.get("CI") == "true")
 
@@ -146,6 +143,10 @@ def main() -> int:
 
     counts = {suite: Counter(word for name, word in results.items() if suites[name] == suite) for suite in SUITES}
     print("; ".join(f"{suite}: {_rate(count)}" for suite, count in counts.items() if count))
+
+    if os.environ.get("CI") == "true" and set(results.values()) <= {"skipped"}:
+        print("NO TEST RAN: all of them skipped themselves")
+        return 1
     return int(bool(_unexpected(results)))
 
 
