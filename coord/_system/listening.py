@@ -44,7 +44,8 @@ if sys.platform == "linux":
                     address = None if borrowed.family == socket.AF_UNIX else _address(borrowed.getsockname())
                     is_ipv6 = borrowed.family == socket.AF_INET6
                     ipv6_only = is_ipv6 and bool(borrowed.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
-                    result.append(Listener(address, os.get_blocking(descriptor), identity, ipv6_only))
+                    blocking = os.get_blocking(descriptor)
+                    result.append(Listener(address, blocking=blocking, identity=identity, ipv6_only=ipv6_only))
             borrowed.detach()  # otherwise it would close the application's descriptor
         return result
 

@@ -16,6 +16,7 @@ _BATCH: Final = 200
 _TIME_BUDGET: Final = 0.4
 _VERSIONS: Final = 10
 _CRUMBS: Final = 8
+_NOT_COUNTED: Final = -1
 
 
 @dataclass(slots=True)
@@ -23,8 +24,8 @@ class Listing:
     """One page of a folder.
 
     Attributes:
-        entries: The number of keys in each subfolder, whose name ends in a slash, or 0 for a key. It is -1 for a
-            prefix whose keys were not counted.
+        entries: The number of keys in each subfolder, whose name ends in a slash, or 0 for a key. It is
+            `_NOT_COUNTED` for a prefix that a restricted user may read.
         next: The first key of the next page, if there is one.
     """
 
@@ -49,7 +50,7 @@ async def keys(page: PageRequest) -> dict[str, Any]:
     except PermissionDenied:
         # Show where the user's readable ranges begin instead.
         ranges = [(first, end) for first, end in feed.ranges if feed.restricted and first.startswith(prefix)]
-        listing = Listing({first: -1 if end == _prefix_end(first) else 0 for first, end in ranges})
+        listing = Listing({first: _NOT_COUNTED if end == _prefix_end(first) else 0 for first, end in ranges})
 
     parts = [part + b"/" for part in prefix.split(b"/")[:-1]]
     crumbs = list(zip(parts, accumulate(parts), strict=True))  # the name and the prefix of each enclosing folder

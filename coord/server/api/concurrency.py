@@ -212,6 +212,9 @@ class ConcurrencyApi:
         Only the newest of the older keys is watched, so that a release wakes a single waiter.
 
         If the wait fails or is cancelled, the caller's key `own` is deleted, so that it blocks nobody.
+
+        Raises:
+            Refused: With the status `if_gone`, if `own` was deleted during the wait.
         """
         waited = False
         try:
@@ -234,6 +237,7 @@ class ConcurrencyApi:
                     async for _, event in events:
                         if event.type == mvcc_pb2.Event.DELETE:
                             break
+
             if not waited:
                 return None
 
