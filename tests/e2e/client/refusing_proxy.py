@@ -18,12 +18,14 @@ class RefusingProxy(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has n
         status: While it is set, reads and writes of keys fail with this code and message.
         watch_refusal: While it is set, new watches are cancelled with this message.
         refused: The serialized requests that were refused.
+        refused_peers: The connections on which reads and writes were refused.
     """
 
     def __init__(self, target: str) -> None:
         self.status: tuple[grpc.StatusCode, str] | None = None
         self.watch_refusal = ""
         self.refused: list[bytes] = []
+        self.refused_peers: set[str] = set()
         self._watch_streams: list[Any] = []
 
         self._channel = grpc.insecure_channel(target, [("grpc.enable_http_proxy", 0)])
@@ -53,6 +55,7 @@ class RefusingProxy(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has n
     def _serve(self, method: str, requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
         if method.startswith("/etcdserverpb.KV/") and (status := self.status):
             self.refused.append(next(requests))
+            self.refused_peers.add(context.peer())
             context.abort(*status)
 
         is_watch = method.endswith("/Watch")

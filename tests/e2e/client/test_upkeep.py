@@ -1,4 +1,4 @@
-"""A change of users, and the removal of a running member, end no background work.
+"""A change of users, the removal of a running member, and a proxy's lost route end no background work.
 
 etcd refuses only the requests that are in flight at that moment. Here, `proxy` gives the same refusals until every part
 of the application has met one. `client` connects through it, without a password, and `observer` connects directly.
@@ -15,10 +15,11 @@ import grpc
 import pytest
 
 import coord
-from coord.errors import AuthenticationFailed, OutcomeUnknown, PermissionDenied
+from coord.errors import AuthenticationFailed, CallTimeout, OutcomeUnknown, PermissionDenied, Unavailable, Unsupported
 from tests.e2e.client.refusing_proxy import RefusingProxy
 from tests.e2e.support.busy_application import BusyApplication
 from tests.support.authority import Authority
+from tests.support.both_apis import Api
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.process
 OLD_REVISION = "etcdserver: revision of auth store is old"
 USERS_CHANGED = (grpc.StatusCode.INVALID_ARGUMENT, OLD_REVISION)
 MEMBER_REMOVED = (grpc.StatusCode.UNKNOWN, "raft: stopped")
+NO_ROUTE = (grpc.StatusCode.UNIMPLEMENTED, "")
 DENIED = (grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
 
 both_refusals = pytest.mark.parametrize("status", [USERS_CHANGED, MEMBER_REMOVED], ids=["users", "member"])
@@ -56,7 +58,7 @@ def observer(bundled: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
         yield connected
 
 
-@both_refusals
+@pytest.mark.parametrize("status", [USERS_CHANGED, MEMBER_REMOVED, NO_ROUTE], ids=["users", "member", "route"])
 def test_background_work_continues(
     proxy: RefusingProxy, client: coord.Client, observer: coord.Client, status: tuple[grpc.StatusCode, str]
 ) -> None:
@@ -126,6 +128,44 @@ def test_other_refusals_of_a_write_are_not_repeated(
     with pytest.raises(error):
         client.put("apples", "12")
     assert len(proxy.refused) == 1
+
+
+def test_a_lost_route_is_an_outage_and_repeats_no_write(api: Api, proxy: RefusingProxy, prefix: bytes) -> None:
+    with api.connect(proxy.url, namespace=prefix.decode(), timeout=PATIENCE) as client:
+        api.run(client.get("key"))
+        proxy.status = NO_ROUTE
+
+        with pytest.raises(OutcomeUnknown):
+            api.run(client.put("key", "written"))
+        assert b"".join(proxy.refused).count(b"written") == 1
+
+        def reports_an_outage() -> bool:
+            with pytest.raises((CallTimeout, Unavailable)):
+                api.run(client.get("key", timeout=0.5))
+            return not client.health.ok
+
+        until(reports_an_outage, "the client is unhealthy")
+
+        proxy.status = None
+        assert api.run(client.get("key")) is None
+
+
+def test_a_route_that_has_never_worked_is_unsupported(api: Api, proxy: RefusingProxy) -> None:
+    proxy.status = NO_ROUTE
+
+    with api.connect(proxy.url, timeout=PATIENCE) as client, pytest.raises(Unsupported):
+        api.run(client.get("key"))
+
+
+def test_a_client_leaves_a_connection_without_a_route(proxy: RefusingProxy, client: coord.Client) -> None:
+    """A proxy that has been corrected may keep its old connections to the wrong service."""
+    client.get("key")
+    proxy.status = NO_ROUTE
+
+    join = in_thread(lambda: client.get("key"))
+    until(lambda: len(proxy.refused_peers) > 1, "the client tries another connection")
+    proxy.status = None
+    join()
 
 
 def test_a_watch_replaces_an_outdated_jwt_unless_its_user_is_withdrawn(tmp_path: Path) -> None:

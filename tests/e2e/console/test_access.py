@@ -23,7 +23,7 @@ from starlette.testclient import TestClient
 import coord
 from coord.console import Console, lock_index
 from coord.types import Access
-from tests.e2e.console.pages import hidden_fields, loaded, mounted
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted
 from tests.e2e.console.support import add_dead_job, contend
 from tests.support.authority import Authority
 from tests.support.cli import run_cli
@@ -233,3 +233,16 @@ def test_nobody_can_log_in_under_a_made_up_name_without_authentication(store):
     with mounted(store) as browser:
         form = hidden_fields(loaded(browser, "keys")) | {"user": "ana", "password": "wrong"}
         assert browser.post("login", data=form).status_code == 401
+
+
+def test_a_restricted_user_can_open_a_readable_prefix(store):
+    store.put("data/needle", "1")
+    store.auth.add_user("bob", "secret")
+    store.auth.add_role("data")
+    store.auth.grant("data", "data/", prefix=True, access=Access.READ)
+    store.auth.grant_role("bob", "data")
+    enable_users(store)
+
+    with mounted(store) as browser:
+        log_in(browser, "bob")
+        assert "needle" in follow(browser, loaded(browser, "keys"), "data/")

@@ -128,6 +128,8 @@ def test_a_deadlock_appears_and_is_broken(url, client, visit):
     page.get_by_role("button", name="Break").click()
     for text in ("key bystander", "queue of lock left", "keeps running"):
         expect(page.locator("dialog[open]")).to_contain_text(text)
+    expect(page.locator("dialog[open] li").first).to_contain_text("lock ")
+    expect(page.locator("dialog[open]")).to_contain_text("lock right, held by host (pid 2)")
     assert client.lease.time_to_live(second).exists
 
     press(page, "Break lock")

@@ -334,6 +334,28 @@ def test_a_member_that_cannot_start_says_why(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_start_fails_as_soon_as_any_member_exits(tmp_path: Path) -> None:
+    """The second member has no usable data directory. The first one would wait for it until the timeout."""
+    cluster = LocalCluster(tmp_path, size=2)
+    failing = cluster.members[1]
+    failing.directory.write_text("a file")
+
+    with pytest.raises(Unavailable, match=f"member {failing.name} ended"):
+        cluster.__enter__()
+
+
+@pytest.mark.slow
+def test_a_killed_member_is_reported_without_its_log(tmp_path: Path) -> None:
+    """It had no chance to log a reason, and older warnings would look like one."""
+    with LocalCluster(tmp_path, size=1) as cluster:
+        (member,) = cluster.members
+        assert member.process is not None
+        member.process.kill()
+
+        assert member.describe_exit() == f"member {member.name} was killed by signal 9"
+
+
+@pytest.mark.slow
 def test_a_leader_that_is_removed_hands_over_first() -> None:
     """The election timeout is 5 s and the client's is 4 s, so the write after the removal relies on a handover."""
     with running_cluster("bundled", flags=["--heartbeat-interval=500", "--election-timeout=5000"]) as members:

@@ -179,7 +179,8 @@ def test_a_flag_without_effect_causes_a_warning_unless_it_has_its_default() -> N
 
 def test_zero_means_the_default_where_etcd_accepts_it() -> None:
     zeros = ("--snapshot-count=0", "--auth-token-ttl=0", "--watch-progress-notify-interval=0s", "--auth-token=")
-    assert config_of(*zeros) == config_of()
+    assert config_of(*zeros, "--grpc-keepalive-timeout=0") == config_of()
+    assert config_of("--warning-unary-request-duration=0") != config_of(), "this logs every call"
 
 
 def test_clients_and_members_have_separate_certificates() -> None:
