@@ -1,4 +1,4 @@
-"""Benchmarks that compare coord with etcd, with other clients and with other locks. See docs/performance.md.
+"""Benchmarks that compare coord with etcd, with other clients and with other locks. See README.md.
 
 Start with `__main__`, which lists the suites in `suites/` and runs them.
 
@@ -6,7 +6,7 @@ Measuring and reporting::
 
     measuring      alternates between the subjects of a comparison, and records failures
     results        saves the value of every round in results.json
-    page, plots    the tables and the plots of docs/performance.md
+    page, plots    the tables and the plots of docs/performance.md and README.md
 
 What the suites run::
 

@@ -73,7 +73,7 @@ class Run:
             print(f"  STALLED {what}: {error}", flush=True)
         except (ServerMissing, GoMissing, CompilerMissing, ModuleNotFoundError) as error:
             self.failures.append(what)
-            print(f"  SKIPPED {what}: {error}. docs/performance.md lists what to install.", flush=True)
+            print(f"  SKIPPED {what}: {error}. benchmarks/README.md lists what to install.", flush=True)
         except Exception:  # noqa: BLE001 - the remaining measurements are still useful
             self.failures.append(what)
             print(f"  FAILED {what}:\n{traceback.format_exc()}", flush=True)

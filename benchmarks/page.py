@@ -1,4 +1,7 @@
-"""The tables of docs/performance.md. Each suite has one, between ``<!-- NAME -->`` and ``<!-- /NAME -->``."""
+"""The tables of docs/performance.md and benchmarks/README.md.
+
+Each suite has a table in one of these files, between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,16 @@ from benchmarks.suites.discovery import KAZOO
 from benchmarks.suites.disks import delayed
 from tests.support.servers import ROOT
 
-PATH = ROOT / "docs" / "performance.md"
+PATHS = (ROOT / "docs" / "performance.md", ROOT / "benchmarks" / "README.md")
 MISSING = "n/a"
+
+SUITE_OF_TABLE = {"lock_floor": "locks", "server_floor": "server"}
+"""The tables that are not named after their suite. They show the floor, which is of no use to coord's users."""
 
 
 def update(results: Results) -> None:
-    PATH.write_text(render(PATH.read_text(encoding="utf-8"), results), encoding="utf-8")
+    for path in PATHS:
+        path.write_text(render(path.read_text(encoding="utf-8"), results), encoding="utf-8")
 
 
 def render(text: str, results: Results) -> str:
@@ -26,10 +33,12 @@ def render(text: str, results: Results) -> str:
 
     def section(match: re.Match[str]) -> str:
         name = match[1]
-        if name not in results:
+        suite = results.get(SUITE_OF_TABLE.get(name, name))
+        if suite is None:
             return f"<!-- {name} -->\n<!-- /{name} -->"
-        rows = ROWS.get(name, versus_rows)(results[name]["figures"])
-        return f"<!-- {name} -->\n{table(rows)}\n\n{caption(results[name])}\n<!-- /{name} -->"
+
+        rows = ROWS.get(name, versus_rows)(suite["figures"])
+        return f"<!-- {name} -->\n{table(rows)}\n\n{caption(suite)}\n<!-- /{name} -->"
 
     return re.sub(r"<!-- (\w+) -->.*?<!-- /\1 -->", section, text, flags=re.DOTALL)
 
@@ -41,7 +50,7 @@ def versus_rows(figures: dict[str, Series], other: str = "etcd") -> list[list[st
     ]
 
 
-def server_rows(figures: dict[str, Series]) -> list[list[str]]:
+def server_floor_rows(figures: dict[str, Series]) -> list[list[str]]:
     floors = ["floor's ratio", *(ratio(series, "etcd", subject=FLOOR) for series in figures.values())]
     return [[*row, floor] for row, floor in zip(versus_rows(figures), floors, strict=True)]
 
@@ -65,10 +74,17 @@ def subject_rows(figures: dict[str, Series]) -> list[list[str]]:
 
 
 def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
-    """Return a row for each lock. The ratio column follows the first figure and is based on it."""
+    """Return a row for each lock, except the floor. The ratio column follows the first figure and is based on it."""
     first = next(iter(figures.values()))
     ratios = ["ratio", *(ratio(first, lock) for lock in first["rounds"])]
-    return [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
+    rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
+    return [row for row in rows if row[0] != FLOOR]
+
+
+def lock_floor_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each lock and for the floor, which has only the first figure."""
+    label = next(iter(figures))
+    return subject_rows({label: figures[label]})
 
 
 def client_rows(figures: dict[str, Series]) -> list[list[str]]:
@@ -101,8 +117,9 @@ def disk_rows(figures: dict[str, Series]) -> list[list[str]]:
 
 
 ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
-    "server": server_rows,
+    "server_floor": server_floor_rows,
     "locks": lock_rows,
+    "lock_floor": lock_floor_rows,
     "discovery": discovery_rows,
     "recipes": partial(versus_rows, other="PostgreSQL"),
     "contention": subject_rows,
