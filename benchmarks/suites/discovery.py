@@ -33,6 +33,7 @@ STARTUP = Figure("process start until registered", "ms")
 MEMORY = Figure("memory of an idle client", "MiB")
 
 REPEATS = 8
+WARMUP_CYCLES = 2_000  # ZooKeeper is slow until the JVM has compiled its watches
 SETTLE_SECONDS = 0.05
 """The pause between two changes, in which all processes finish their work and wait again."""
 
@@ -91,6 +92,7 @@ def measure(run: Run) -> None:
                 with Process(subject) as writer:
                     for size in CHANGE_COSTS:
                         writer.call("add_instances", f"fleet-{size}", run.size(size))
+                warm_up(subject, run.size(WARMUP_CYCLES))
                 subjects[name] = subject
 
         for count in (1, 20):
@@ -101,6 +103,22 @@ def measure(run: Run) -> None:
             compare(f"{count} settings", partial(setting_delay, count=count))
         compare("election", handover)
         compare("new process", new_process)
+
+
+def warm_up(subject: Subject, cycles: int) -> None:
+    """Deliver many changes of a service and of a configuration to a subscriber."""
+    with Process(subject) as writer, Process(subject) as subscriber:
+        writer.call("create_settings", "warmup", 10)
+        subscriber.call("subscribe", "warmup")
+        subscriber.call("discover", "fleet-10")
+
+        for value in range(1, cycles + 1):
+            writer.call("register", "fleet-10")
+            subscriber.wait_for("joined")
+            writer.call("deregister")
+            subscriber.wait_for("left")
+            writer.call("change_setting", value)
+            subscriber.wait_for(f"setting {value}")
 
 
 def delay(began: float, event: str, processes: list[Process]) -> float:
