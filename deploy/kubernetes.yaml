@@ -83,7 +83,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: coord}
       containers:
         - name: coord
-          image: coord:1.9.1
+          image: coord:1.9.2
           env:
             - name: ETCD_NAME
               valueFrom:
