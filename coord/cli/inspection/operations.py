@@ -48,8 +48,8 @@ def doctor(options: Options) -> None:
     elif not findings:
         output.line("No problems found.")
         output.line("Checked: the servers, locks, queues, jobs, configurations, instances, and what processes report.")
-        output.line("Not detectable: a client without a lease, a frozen process, a hung leader, an election without")
-        output.line("candidates, and a service without instances unless a caller reports it.")
+        output.line("These checks cannot detect a client without a lease, a frozen process, a hung leader, an election")
+        output.line("without candidates, or a service without instances unless a caller reports it.")
         output.line("Not checked: whether instances respond, and repeated crashes; see `coord history`.")
     else:
         show_findings(findings)
