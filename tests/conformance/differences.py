@@ -39,8 +39,8 @@ _NEGATIVE_START = (
 )
 
 _PROGRESS = (
-    "Before 3.4.25, etcd responds to a request for a watch's progress even if the stream has no watch, or has one"
-    " that starts at a future revision."
+    "A client can ask up to which revision its watches have received all changes. Before 3.4.25, etcd responds even "
+    "if the client has no watch, or has one that starts at a future revision. Later releases do not respond then."
 )
 
 _SLOW_JSON = (
@@ -76,7 +76,7 @@ DIFFERENCES: tuple[Difference, ...] = (
         "range: lease of a keys-only read",
         "missing",
         dict.fromkeys(("etcd34", "etcd35", "etcd36"), "there"),
-        "Before 3.7, a read with `keys_only` also returns the lease of each key.",
+        "Before 3.7, a read that asks for keys without their values (`keys_only`) also returns each key's lease.",
     ),
     Difference("watch: negative start_revision", "one reply", {"etcd34": "two replies"}, _NEGATIVE_START),
     Difference(
@@ -110,7 +110,11 @@ DIFFERENCES: tuple[Difference, ...] = (
         ("/v3electionpb.Election/Campaign",),
     ),
     Difference(
-        "alarm: header", "filled", {"etcd34": "missing"}, "In etcd 3.4, the response to `Alarm` has an empty header."
+        "alarm: header",
+        "filled",
+        {"etcd34": "missing"},
+        "In etcd 3.4, the response to `Alarm` lacks the cluster ID and the revision, which other responses have in "
+        "their field `header`.",
     ),
     Difference(
         "methods: not served",
@@ -133,8 +137,8 @@ DIFFERENCES: tuple[Difference, ...] = (
         "learner: refusal",
         "FAILED_PRECONDITION",
         dict.fromkeys(_SINCE_36, "UNAVAILABLE"),
-        "A learner is a new member that does not vote yet. Before 3.6, it refuses requests with UNAVAILABLE instead "
-        "of FAILED_PRECONDITION.",
+        "A learner is a new member that does not vote yet. Before 3.6, it refuses requests with the error code "
+        "UNAVAILABLE instead of FAILED_PRECONDITION.",
     ),
     Difference(
         "learner: snapshot",
@@ -146,22 +150,24 @@ DIFFERENCES: tuple[Difference, ...] = (
         "downgrade: begin",
         "INVALID_ARGUMENT",
         {"etcd34": "UNIMPLEMENTED", "etcd35": "UNAVAILABLE", "etcd36": "accepted", "etcd37": "accepted"},
-        "`Downgrade` refuses to start a downgrade, with INVALID_ARGUMENT, because coord has no older format.",
+        "The call `Downgrade` prepares an etcd cluster for an older release of etcd. coord refuses that with "
+        "INVALID_ARGUMENT, because all of its releases so far use the same storage format.",
         ("/etcdserverpb.Maintenance/Downgrade",),
     ),
     Difference(
         "hash: after a change of roles",
         "same",
         dict.fromkeys(_ALL, "different"),
-        "`Hash` covers only the keys, like `HashKV`. In etcd, the hash also changes when you change a role.",
+        "`Hash` and `HashKV` return checksums, with which you can compare the data of two members. In coord, both "
+        "cover only the keys and their values. In etcd, the result of `Hash` also changes when you change a role.",
         ("/etcdserverpb.Maintenance/Hash",),
     ),
     Difference(
         "hash of keys: at the revision of a compaction",
         "computed",
         {"etcd34": "refused", **dict.fromkeys(("etcd35", "etcd36", "etcd37"), "remembered")},
-        "If you ask `HashKV` for the revision of a compaction, the server hashes the data that remains. etcd returns "
-        "the hash from before that compaction.",
+        "Suppose that you compact the history up to revision 100, and then call `HashKV` with that revision. coord "
+        "computes the checksum of the data that remains, whereas etcd returns one that it saved before the compaction.",
         ("/etcdserverpb.Maintenance/HashKV",),
     ),
     Difference(

@@ -64,7 +64,7 @@ NOT_APPLICABLE = {
     "TestHTTPHealthHandler "
     "TestHTTPLivezReadyzHandler TestRecoverSnapshotBackend TestReproduce17780 TestReproduce19406 TestIssue20271 "
     "TestSnapDB* TestLeaseRevoke_* TestLeaseRevokeDuringRenew TestResumeCompactionOnTombstone",
-    "They open etcd's file `member/snap/db`.": "TestEtcdCorruptHash TestPeriodicCheckDetectsCorruption "
+    "They open etcd's own database file.": "TestEtcdCorruptHash TestPeriodicCheckDetectsCorruption "
     "TestCompactHashCheckDetectCorruption TestCompactHashCheckDetectCorruptionWithFeatureGate TestCtlV3DefragOffline "
     "TestBreakConsistentIndexNewerThanSnapshot TestForceNewCluster_MemberCount TestForceNewCluster_Backend* "
     "TestEtctlutlMigrate",
@@ -73,7 +73,7 @@ NOT_APPLICABLE = {
 """Tests that only etcd can pass, which are not counted. Maps reasons to name patterns."""
 
 FAILING = {
-    "They expect the hash that etcd saves during each compaction. coord computes its hashes afterwards instead.": (
+    "They expect the checksum of the data that etcd saves during each compaction. coord computes it afterwards.": (
         "TestVerifyHashKVAfterCompactAndDefrag TestCompactHashCheckDetectCorruptionInterrupt*"
     ),
     "coord cannot serve both `http://` and `https://` on one address.": "TestConnectionMultiplexing",
@@ -81,10 +81,10 @@ FAILING = {
         "TestRestoreCompactionRevBump"
     ),
     "coord lacks some of etcd's metrics.": "TestNoMetricsMissing",
-    "They wait for etcd's messages about flags that have no effect here.": (
+    "They wait for etcd's log messages about flags that have no effect here.": (
         "TestBootstrapDefragFlag TestEtcdDeprecatedFlags TestV2DeprecationEnforceDefaultValue TestV2DeprecationNotYet"
     ),
-    "They wait for a message of Go's TLS library. coord refuses the certificate after the handshake.": (
+    "They give a member a forbidden certificate, and wait for Go's error text. coord rejects it with another text.": (
         "TestEtcdPeerCNAuth TestEtcdPeerMultiCNAuth"
     ),
     "It needs a route to the internet, and the feature gate `SetMemberLocalAddr`, which has no effect here.": (
