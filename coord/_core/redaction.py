@@ -14,23 +14,33 @@ from typing import Final
 # In each pattern, the group `secret` is what a mask replaces, and `part` is what is removed if there is no mask.
 # Any client can store an address, so the patterns must take linear time.
 _LOGIN: Final = re.compile(r"\A(?:\w[\w+.-]*://)?(?P<part>.*@)", re.DOTALL)
-_LOGIN_PASSWORD: Final = re.compile(r"\A(?:[^:]*+://)?+[^:]*+(?P<part>:(?P<secret>.*))@", re.DOTALL)
-_PASSWORD_PARAMETER: Final = re.compile(r"(?P<part>(?:\A|[?&;\s])\w*password=(?P<secret>.+))", re.DOTALL | re.I)
+"""Everything between the scheme and the last "@"."""
+
+_URL_PASSWORD: Final = re.compile(r"\A(?>.*?://[^:/]*+(?=:))(?P<part>:(?P<secret>.*))@", re.DOTALL)
+"""As in ``amqp://user:secret@host``."""
+
+_BARE_PASSWORD: Final = re.compile(r"\A(?!jdbc:\w+://)[^:/]*+(?P<part>:(?!//)(?P<secret>.*))@", re.DOTALL)
+"""As in ``user:secret@host``. The colon must not belong to a scheme, such as ``amqp://`` or ``jdbc:mysql://``."""
+
+_PASSWORD_PARAMETER: Final = re.compile(r"(?P<part>(?:\A|[?&;,\s])[\w.-]*password=(?P<secret>.+))", re.DOTALL | re.I)
+"""As in ``host;password=secret``. Each format ends a value differently, so this takes the rest of the address."""
 
 _QUERY: Final = re.compile(r"\A(?:.*@)?+[^?]*+(?P<part>\?.*)", re.DOTALL)
-_QUERY_WITH_NAME: Final = re.compile(r"(?P<part>\?[\w.&%-]+=.*)", re.DOTALL)
-"""A "?" before the last "@" is normally in a password. It also starts a query if a name and "=" follow it."""
+"""A query after the last "@". An earlier "?" is normally in a password."""
 
-_PASSWORDS: Final = (_LOGIN_PASSWORD, _PASSWORD_PARAMETER)
-_WORD: Final = re.compile(r'[^\s"]+')
+_QUERY_WITH_NAME: Final = re.compile(r"(?P<part>\?[\w.&%-]+=.*)", re.DOTALL)
+"""A query that begins with a name and "=", even if it contains an "@"."""
+
+_WORD: Final = re.compile(r"""(?:="[^"]*"|='[^']*'|[^\s"])+""")
+"""Text up to a space or a double quote, unless these are part of a quoted value, as in ``password="a b"``."""
+
+_CREDENTIALS: Final = (_LOGIN, _PASSWORD_PARAMETER, _QUERY, _QUERY_WITH_NAME)
+_PASSWORDS: Final = (_URL_PASSWORD, _BARE_PASSWORD, _PASSWORD_PARAMETER)
 
 
 def without_credentials(address: str) -> str:
     """Remove the user, the password and the query from an address."""
-    shown = _replace(address, (_LOGIN, _PASSWORD_PARAMETER, _QUERY, _QUERY_WITH_NAME), "part", "")
-    if address and not shown:
-        return "..."  # an empty address would mean "all instances" in a drain
-    return shown
+    return _remove(address, _CREDENTIALS)
 
 
 def with_masked_password(address: str, mask: str) -> str:
@@ -39,8 +49,14 @@ def with_masked_password(address: str, mask: str) -> str:
 
 
 def without_passwords(text: str) -> str:
-    """Remove the password from each address in a text, in which spaces or double quotes delimit the addresses."""
-    return _WORD.sub(lambda word: _replace(word[0], _PASSWORDS, "part", ""), text)
+    """Remove the password from each word of a text that looks like an address with one."""
+    return _WORD.sub(lambda word: _remove(word[0], _PASSWORDS), text)
+
+
+def _remove(text: str, patterns: Iterable[re.Pattern[str]]) -> str:
+    """Remove what the patterns find. If that is everything, return "...", because an empty address means "all"."""
+    rest = _replace(text, patterns, "part", "")
+    return "..." if text and not rest else rest
 
 
 def _replace(text: str, patterns: Iterable[re.Pattern[str]], group: str, replacement: str) -> str:

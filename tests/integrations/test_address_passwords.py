@@ -41,11 +41,16 @@ REDACTED = [
     ("ana:S3CRET@host:1", "host:1", "ana:*@host:1"),
     ("ana:S3CRET@[::1]:1", "[::1]:1", "ana:*@[::1]:1"),
     ("host:1?password=S3CRET@S3CRET", "...", "host:*"),
-    ("host=db password=S3CRET", "host=db", "host=db password=*"),
+    ("host=db password='S3CRET S3CRET'", "host=db", "host=db password=*"),
+    ('Server=db;Password="S3CRET"', "Server=db", "Server=db;Password=*"),
+    ("host:1,password=S3CRET", "host:1", "host:1,password=*"),
+    ("pg://host?ssl-password=S3CRET", "pg://host", "pg://host?ssl-password=*"),
+    ("jdbc:mysql://ana:S3CRET@host", "host", "jdbc:mysql://ana:*@host"),
 ]
 ADDRESSES = [address for address, _, _ in REDACTED]
 
 ORDINARY = ["host:1", "[::1]:1", "https://host:1/path", "unix:///run/a.sock", "jdbc:sqlserver://host;encrypt=true"]
+WITH_A_USER = ["ssh://ana@host:1", "jdbc:postgresql://ana@host:1", "users/email:ana@example.com"]
 
 
 @pytest.fixture(scope="module")
@@ -86,12 +91,17 @@ def test_the_history_of_a_leaders_value(client: coord.Client, name: str, address
     assert '", "node": 7}' in messages(client, name)
 
 
-@pytest.mark.parametrize("value", [*ORDINARY, "ssh://ana@host:1", "role: primary, ask ana@example.com"])
+@pytest.mark.parametrize("value", [*ORDINARY, *WITH_A_USER, "role: primary, ask ana@example.com"])
 def test_a_leaders_value_without_a_password_stays_as_it_is(client: coord.Client, name: str, value: str) -> None:
     with client.election(name).lead(value):
         pass
 
     assert value in messages(client, name)
+
+
+@pytest.mark.parametrize("address", WITH_A_USER)
+def test_the_console_shows_a_user_without_a_password(address: str) -> None:
+    assert masking.address(address) == address
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
@@ -128,7 +138,7 @@ def test_the_command_that_a_dialog_offers(address: str) -> None:
 
 
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("piece", ["a", ":", "@", "?a", "://a:", ";a", " "])
+@pytest.mark.parametrize("piece", ["a", ":", "@", "?a", "://a:", "://a/", ";a", " "])
 def test_a_hostile_address_does_not_stall_its_reader(piece: str) -> None:
     """A quadratic pattern would need hours."""
     address = piece * 500_000
