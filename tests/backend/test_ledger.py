@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from coord._backend.ledger import BATCH_LIMIT, Ticket, TicketOwner
+from coord._backend.ledger import BATCH_LIMIT, DENIED_INTERVAL, Ticket, TicketOwner
 from coord._backend.requests import SERVER_REQUEST_TIMEOUT
 from coord.errors import OutcomeUnknown, PermissionDenied, Unavailable
 from coord.ops import Delete
@@ -538,3 +538,17 @@ def test_a_forbidden_deletion_does_not_keep_other_keys_from_being_deleted() -> N
 
     retries = deletions_during(driver, seconds=1)
     assert [deleted_keys(commit) for commit in retries] == [[forbidden.key], [permitted.key]]
+
+
+def test_a_forbidden_deletion_is_repeated_rarely() -> None:
+    """Hundreds of such keys would otherwise flood the server's log, since each has a transaction of its own."""
+    driver = ManualDriver()
+    ticket = created_ticket(driver, b"forbidden")
+    driver.keeper.ledger.release(ticket, delete_at=driver.clock.now())
+
+    for _ in range(2):
+        driver.clock.advance(1)
+        driver.answer(driver.take(Commit), error=PermissionDenied("no", code=7, text="no"))
+
+    assert not deletions_during(driver, seconds=DENIED_INTERVAL - 1)
+    assert deletions_during(driver, seconds=2)
