@@ -56,8 +56,8 @@ DIFFERENCES: tuple[Difference, ...] = (
         "ids after losing the data",
         "new",
         dict.fromkeys(_ALL, "same"),
-        "If you start a server again without its data, its member ID and cluster ID change. etcd gets the same IDs "
-        "again, because it derives them from its URLs.",
+        "If you start a server again without its data, `MemberList` shows new member and cluster IDs. etcd gets "
+        "the same IDs again, because it derives them from its URLs.",
         ("/etcdserverpb.Cluster/MemberList",),
     ),
     Difference(
