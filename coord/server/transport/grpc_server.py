@@ -154,8 +154,12 @@ class GrpcServer:
             if isinstance(connection, GrpcConnection):
                 connection.data_received(b"")  # makes it process the input that it has buffered
 
-    async def stop(self, grace: float) -> None:
-        """Stop accepting connections, let calls finish for at most `grace` seconds, and abort the rest."""
+    async def stop(self, grace: float, *, idle_grace: float | None = None) -> None:
+        """Stop accepting connections, let calls finish for at most `grace` seconds, and abort the rest.
+
+        A connection without calls waits until its client confirms that it has sent no more, which an idle blocking
+        client never does. With `idle_grace`, such connections are aborted after that many seconds.
+        """
         self._stopping = True
         for task in self._accepting:
             task.cancel()
@@ -166,6 +170,10 @@ class GrpcServer:
 
         for connection in tuple(self._connections):
             connection.drain()
+        if idle_grace is not None and self._connections:
+            await asyncio.sleep(idle_grace)
+            self._abort_idle_connections()
+
         try:
             async with asyncio.timeout(grace):
                 # Wait for these tasks rather than cancel them: a cancelled one may still open its connection, which
@@ -178,6 +186,12 @@ class GrpcServer:
             await self._no_connections.wait()
 
         await asyncio.gather(*self._handlers, return_exceptions=True)
+
+    def _abort_idle_connections(self) -> None:
+        for connection in tuple(self._connections):
+            is_idle = isinstance(connection, Connection) and not connection.streams
+            if is_idle and not connection.transport.get_write_buffer_size():
+                connection.transport.abort()
 
     # New connections
 

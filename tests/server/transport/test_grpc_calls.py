@@ -748,3 +748,19 @@ async def test_a_batched_call_is_checked_when_it_opens() -> None:
     call = client.start_stream()
     assert client.status(call) == (statuses.STOPPED.code, statuses.STOPPED.text)
     assert not client.connection.streams
+
+
+@pytest.mark.parametrize("has_call", [False, True])
+async def test_a_stop_aborts_only_idle_connections_early(has_call: bool) -> None:
+    client = GrpcClient(methods.KV_PUT, lambda *_: Pending[Any]())
+    if has_call:
+        client.call(rpc_pb2.PutRequest(key=b"k"))
+    await client.run_loop()
+
+    stopping = asyncio.create_task(client.server.stop(grace=3600, idle_grace=0))
+    for _ in range(10):
+        await asyncio.sleep(0)
+        client.network.take()  # the kernel accepts the bytes, but the client does not respond
+
+    assert client.network.aborted != has_call
+    stopping.cancel()
