@@ -19,8 +19,8 @@ _LOGIN: Final = re.compile(r"\A(?:\w[\w+.-]*://)?(?P<part>.*@)", re.DOTALL)
 _URL_PASSWORD: Final = re.compile(r"\A(?>.*?://[^:/]*+(?=:))(?P<part>:(?P<secret>.*))@", re.DOTALL)
 """As in ``amqp://user:secret@host``."""
 
-_BARE_PASSWORD: Final = re.compile(r"\A(?!jdbc:\w+://)[^:/]*+(?P<part>:(?!//)(?P<secret>.*))@", re.DOTALL)
-"""As in ``user:secret@host``. The colon must not belong to a scheme, such as ``amqp://`` or ``jdbc:mysql://``."""
+_BARE_PASSWORD: Final = re.compile(r"\A[^:/]*+(?P<part>:(?!//)(?P<secret>.*))@", re.DOTALL)
+"""As in ``user:secret@host``. The colon must not be that of a scheme."""
 
 _PASSWORD_PARAMETER: Final = re.compile(r"(?P<part>(?:\A|[?&;,\s])[\w.-]*password=(?P<secret>.+))", re.DOTALL | re.I)
 """As in ``host;password=secret``. Each format ends a value differently, so this takes the rest of the address."""
@@ -31,7 +31,7 @@ _QUERY: Final = re.compile(r"\A(?:.*@)?+[^?]*+(?P<part>\?.*)", re.DOTALL)
 _QUERY_WITH_NAME: Final = re.compile(r"(?P<part>\?[\w.&%-]+=.*)", re.DOTALL)
 """A query that begins with a name and "=", even if it contains an "@"."""
 
-_WORD: Final = re.compile(r"""(?:="[^"]*"|='[^']*'|[^\s"])+""")
+_WORD: Final = re.compile(r"""(?:="[^"]*"|='[^']*'|[^\s"])+""", re.ASCII)
 """Text up to a space or a double quote, unless these are part of a quoted value, as in ``password="a b"``."""
 
 _CREDENTIALS: Final = (_LOGIN, _PASSWORD_PARAMETER, _QUERY, _QUERY_WITH_NAME)

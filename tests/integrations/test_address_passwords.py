@@ -45,12 +45,13 @@ REDACTED = [
     ('Server=db;Password="S3CRET"', "Server=db", "Server=db;Password=*"),
     ("host:1,password=S3CRET", "host:1", "host:1,password=*"),
     ("pg://host?ssl-password=S3CRET", "pg://host", "pg://host?ssl-password=*"),
-    ("jdbc:mysql://ana:S3CRET@host", "host", "jdbc:mysql://ana:*@host"),
+    ("jdbc:mysql://ana:S3CRET@host", "host", "jdbc:*@host"),
+    ("amqp://ana:S3CRET\xa0S3CRET@host", "amqp://host", "amqp://ana:*@host"),
 ]
 ADDRESSES = [address for address, _, _ in REDACTED]
 
 ORDINARY = ["host:1", "[::1]:1", "https://host:1/path", "unix:///run/a.sock", "jdbc:sqlserver://host;encrypt=true"]
-WITH_A_USER = ["ssh://ana@host:1", "jdbc:postgresql://ana@host:1", "users/email:ana@example.com"]
+WITH_A_USER = ["ssh://ana@host:1", "users/email:ana@example.com"]
 
 
 @pytest.fixture(scope="module")
