@@ -113,7 +113,7 @@ class KazooApplication:
         from kazoo.client import KazooClient
 
         logging.getLogger("kazoo").setLevel(logging.ERROR)  # ZooKeeper drops connections while it starts
-        self._client = KazooClient(endpoint, timeout=TTL)
+        self._client: Any = KazooClient(endpoint, timeout=TTL)  # pyright infers wrong types from its source
         self._client.start()
         self._report = report
 
