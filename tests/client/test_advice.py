@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import coord
+from tests.support.both_apis import Api
 from tests.support.servers import Port
 
 
@@ -40,6 +41,17 @@ def test_a_broken_barrier_names_the_reset_that_every_party_may_call(coord_client
 
     arrival_index = barrier.wait()
     assert arrival_index == 0
+
+
+@pytest.mark.parametrize(("needed", "ttl"), [(4.5, 14), (60, 180)])
+def test_require_names_a_sufficient_ttl(api: Api, coord_client: coord.Client, needed: float, ttl: int) -> None:
+    with api.connect(coord_client.endpoints) as client:
+        too_short = api.run(client.lock("stock").acquire())
+        with pytest.raises(coord.UsageError, match=f"ttl={ttl},"):
+            too_short.require(needed)
+
+        sufficient = api.run(client.lock("prices", ttl=ttl).acquire())
+        assert sufficient.require(needed) >= needed
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:8080", ":8080", "[::]:8080", "http://0.0.0.0:8080/api"])

@@ -198,7 +198,7 @@ def test_require_checks_the_remaining_time() -> None:
     assert left == pytest.approx(held.remaining())
 
     with pytest.raises(LockLost) as caught:
-        held.require(60)
+        Lock(sandbox.client(), "limited", max_hold=1).acquire().require(2)
     assert caught.value.cause == "insufficient"
 
     # Without a renewal, 1.5 s are left of the 9.5 s that the lease guarantees.
@@ -208,6 +208,11 @@ def test_require_checks_the_remaining_time() -> None:
     assert caught.value.remaining == pytest.approx(1.5)
     assert caught.value.cause == "unreachable"
     held.require(1)
+
+    # A loss matters more than a TTL that is too short.
+    sandbox.clock.advance(2)
+    with pytest.raises(LockLost):
+        held.require(60)
 
 
 # --- representation, arguments and blocks
