@@ -24,7 +24,6 @@ The data of one user::
 What a user sees::
 
     masking       which values reach the browser
-    schemas       which values are secret or harmless, according to the published schemas
     permissions   which changes are offered
 
 Presentation::

@@ -10,12 +10,12 @@ from typing import Final
 from urllib.parse import unquote
 
 from coord import aio
+from coord._core.config_schemas import SCHEMAS, SchemaIndex
 from coord.console.cache import PATIENCE
 from coord.console.lock_index import LockIndex
 from coord.console.lost_services import LostServices
 from coord.console.masking import as_text, clip
 from coord.console.permissions import WriteAccess
-from coord.console.schemas import SCHEMAS, SchemaIndex
 from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
 from coord.types import Access, EventKind, WatchEvent
 

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from coord._core.config_schemas import SchemaIndex
 from coord._core.redaction import with_masked_password
-from coord.console.schemas import SchemaIndex
 
 MASK: Final = "••••••••"
 

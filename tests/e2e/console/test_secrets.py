@@ -23,7 +23,7 @@ from pydantic import (
 from typing_extensions import TypeAliasType, TypedDict
 
 import coord
-from coord.console.schemas import SCHEMAS
+from coord._core.config_schemas import SCHEMAS
 from tests.e2e.console.pages import loaded, mounted
 from tests.support.waiting import until
 

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
-from coord import KeyValue
+from coord._core.model import KeyValue
 
 SCHEMAS: Final = b"coord/config-schemas/"
 
@@ -33,7 +33,7 @@ class _Published(NamedTuple):
 
 
 class SchemaIndex:
-    """The schemas that the console has seen. They are kept after their processes end, so a secret stays marked."""
+    """The schemas that have been seen. They are kept after their processes end, so a secret stays marked."""
 
     def __init__(self) -> None:
         self._schemas: dict[bytes, _Published] = {}
