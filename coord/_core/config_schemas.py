@@ -49,6 +49,10 @@ class SchemaIndex:
         if len(self._schemas) > _MAX_SCHEMAS:
             del self._schemas[next(iter(self._schemas))]
 
+    def knows(self, key: bytes) -> bool:
+        """Return whether any schema describes the value of a key."""
+        return bool(self._known_fields(key))
+
     def is_secret(self, key: bytes) -> bool:
         """Return whether any schema marks the value of a key, or a part of it, as secret.
 
@@ -61,8 +65,7 @@ class SchemaIndex:
             if any(prefix.startswith(key) for prefix in with_secrets):
                 return True
 
-        known = [field for field in self._fields(key) if field not in (None, False)]
-        if known:
+        if known := self._known_fields(key):
             return _has_secret(known)
         return key.startswith(with_secrets)
 
@@ -75,6 +78,9 @@ class SchemaIndex:
             fields = [field for field in self._fields(key) if field]
             return bool(fields) and all(_accepts(field, text) for field in fields)
         return False
+
+    def _known_fields(self, key: bytes) -> list[Any]:
+        return [field for field in self._fields(key) if field not in (None, False)]
 
     def _fields(self, key: bytes) -> Iterator[Any]:
         """Yield what each schema whose prefix contains the key says about it."""

@@ -14,6 +14,7 @@ The modules::
     services         coord register and coord services
     health_checks    the HTTP, TCP and shell checks of coord register
     config           coord config
+    config_diff      the differences that it prints, without secrets
     config_files     its YAML, JSON and TOML documents
     config_status    which processes have applied a change, and its option --wait
 """
