@@ -22,6 +22,7 @@ from coord._system import listening
 from coord.errors import UsageError
 from coord.recipes._base.ephemeral import ID_PATTERN
 from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
+from coord.recipes.registry.register import refuse_wildcard
 
 logger = logging.getLogger("coord.registry")
 
@@ -135,7 +136,7 @@ def warn_not_listening(service: str, given: str | None) -> None:
 
 
 def check_advertised(given: str | None) -> None:
-    """Raise `UsageError` if the address in the argument or in the environment is malformed."""
+    """Raise `UsageError` if the address in the argument or in the environment cannot be registered."""
     try:
         detects_port(given)  # only to parse the address
     except (TypeError, ValueError, AttributeError) as error:
@@ -143,6 +144,9 @@ def check_advertised(given: str | None) -> None:
 
     if port := re.fullmatch(r"[1-9][0-9]{1,4}", _advertised(given)):
         raise UsageError(f"the address {port[0]!r} would be taken for a host; write ':{port[0]}' to name a port")
+
+    if "//" in _advertised(given):  # a wildcard host is replaced later, but a URL is registered as it is
+        refuse_wildcard(_advertised(given))
 
 
 def _advertised(given: str | None) -> str:

@@ -54,23 +54,36 @@ def test_require_names_a_sufficient_ttl(api: Api, coord_client: coord.Client, ne
         assert sufficient.require(needed) >= needed
 
 
-@pytest.mark.parametrize("address", ["0.0.0.0:8080", ":8080", "[::]:8080", "http://0.0.0.0:8080/api"])
-def test_a_wildcard_address_is_registered_with_a_warning(
-    coord_client: coord.Client, caplog: pytest.LogCaptureFixture, address: str
-) -> None:
-    with coord_client.register("orders", address):
-        assert [instance.address for instance in coord_client.instances("orders")] == [address]
+def test_a_wildcard_address_is_refused(api: Api, coord_client: coord.Client) -> None:
+    wildcards = ("0.0.0.0:8080", "0.0.0.0", ":8080", "[::]:8080", "http://0.0.0.0:8080/api", "http://[::]/api")
 
-    assert caplog.text.count("other hosts cannot reach") == 1
+    with api.connect(coord_client.endpoints) as client:
+        registration = api.run(client.register("orders", "127.0.0.1:8080").open())
+        for address in wildcards:
+            with pytest.raises(coord.UsageError, match="this host's name"):
+                client.register("orders", address)
+            with pytest.raises(coord.UsageError, match="this host's name"):
+                api.run(registration.update(address=address))
+
+        for address in ("10.0.0.0:8080", "::1", "[::1]:8080", "unix:/run/orders"):
+            api.run(registration.update(address=address))
 
 
-def test_only_an_update_to_a_wildcard_address_logs_a_warning(
-    coord_client: coord.Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    with coord_client.register("orders", "10.0.0.0:8080") as registration:
-        for address in ("::1", "[::1]:8080", "unix:/run/orders"):
-            registration.update(address=address)
-        assert "other hosts cannot reach" not in caplog.text
+def test_serving_refuses_a_wildcard_url_immediately(api: Api, coord_client: coord.Client) -> None:
+    with api.connect(coord_client.endpoints) as client, pytest.raises(coord.UsageError, match="this host's name"):
+        client.serving("orders", "http://0.0.0.0:8080")
 
-        registration.update(address="0.0.0.0:8080")
-        assert "other hosts cannot reach" in caplog.text
+
+def test_panic_mode_needs_the_default_layout(api: Api, coord_client: coord.Client) -> None:
+    with api.connect(coord_client.endpoints) as client, pytest.raises(coord.UsageError, match="remove panic_threshold"):
+        client.discover("orders", layout="go", panic_threshold=0.5)
+
+
+def test_a_routing_key_needs_a_sticky_view_even_without_instances(api: Api, coord_client: coord.Client) -> None:
+    with api.connect(coord_client.endpoints) as client:
+        view = api.enter(client.discover("orders"))
+
+        with pytest.raises(coord.UsageError, match='pass balance="sticky"'):
+            api.run(view.pick("ann"))
+        with pytest.raises(coord.UsageError, match='pass balance="sticky"'):
+            api.enter(view.picked("ann"))

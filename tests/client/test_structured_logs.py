@@ -30,6 +30,5 @@ def test_alerts_name_their_subject_but_no_stored_value(caplog: pytest.LogCapture
             wait_for_fields(coord_event="config_invalid", coord_name="/app/")
 
         results = itertools.cycle([True, False])  # only an instance that has been healthy can become unhealthy
-        with client.register("orders", "0.0.0.0:80", check=lambda: next(results), check_every=0.1, check_failures=1):
-            wait_for_fields(coord_event="local_address", coord_name="orders")
+        with client.register("orders", "127.0.0.1:80", check=lambda: next(results), check_every=0.1, check_failures=1):
             wait_for_fields(coord_event="unhealthy", coord_name="orders")
