@@ -227,6 +227,19 @@ def test_a_service_config_keeps_round_robin_unless_it_has_a_policy(
         until(lambda: check(b"") and len(called) == instances_used, f"{instances_used} instances have had calls")
 
 
+@pytest.mark.usefixtures("coord_client")
+def test_idempotent_is_refused_with_a_service_config() -> None:
+    with pytest.raises(coord.UsageError, match="retryPolicy"):
+        channel("orders", idempotent=[CHECK], options=[("grpc.service_config", "{}")])
+
+
+@pytest.mark.usefixtures("coord_client")
+async def test_idempotent_is_refused_with_a_service_config_in_asyncio() -> None:
+    with pytest.raises(coord.UsageError, match="retryPolicy"):
+        async with async_channel("orders", idempotent=[CHECK], options=[("grpc.service_config", "{}")]):
+            pass
+
+
 @pytest.mark.parametrize(
     ("idempotent", "retried"),
     [
