@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 
+from coord.errors import UsageError
 from coord.integrations._retry import AsyncServices, service_of
 
 try:
@@ -31,13 +32,19 @@ def middleware() -> aiohttp.ClientMiddlewareType:
 
     It routes requests for ``*.coord.internal`` to service instances and leaves all others unchanged. In addition to
     aiohttp's errors, a request can raise `NoInstances`. The first request to a service can also raise the errors of
-    coord's client.
+    coord's client. HTTPS needs aiohttp 3.14.1 or newer, and raises `UsageError` otherwise.
     """
     services = AsyncServices()
 
     async def send(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         if not (service := service_of(request.url.host)):
             return await handler(request)
+
+        if request.is_ssl() and _AIOHTTP_VERSION < (3, 14, 1):
+            raise UsageError(
+                f"aiohttp {aiohttp.__version__} could send this request over a connection that was verified for another"
+                " service; HTTPS to a service needs a newer version: pip install 'aiohttp>=3.14.1'"
+            )
 
         attempts = await services.attempts(service)
         request.server_hostname = request.url.host  # the certificate names the service, not the address

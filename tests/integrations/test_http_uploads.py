@@ -26,6 +26,7 @@ import pytest
 import requests
 from packaging.version import Version
 from requests.adapters import HTTPAdapter
+from urllib3.exceptions import UnrewindableBodyError
 
 import coord
 from coord.integrations.aiohttp import middleware
@@ -47,8 +48,8 @@ COMPRESSED = gzip.compress(DATA)
 class Download(io.RawIOBase):
     """Cannot seek, like the body of a response. `gzip.open` around it claims that it can."""
 
-    def __init__(self) -> None:
-        self._source = io.BytesIO(COMPRESSED)
+    def __init__(self, content: bytes) -> None:
+        self._source = io.BytesIO(content)
 
     def read(self, size: int = -1) -> bytes:
         return self._source.read(size)
@@ -74,7 +75,8 @@ BODIES: dict[str, Callable[[], Any]] = {
     "BytesIO": lambda: io.BytesIO(DATA),
     "StringIO": lambda: io.StringIO(TEXT),
     "file": open_file,
-    "download": lambda: gzip.GzipFile(fileobj=Download()),
+    "download": lambda: gzip.GzipFile(fileobj=Download(COMPRESSED)),
+    "pipe": lambda: Download(DATA),
     "generator": lambda: (chunk for chunk in CHUNKS),
     "async generator": generate,
     "multipart": lambda: {"report": io.BytesIO(DATA)},
@@ -129,7 +131,7 @@ class Library:
 
 HTTPX_BODIES = ["bytes", "text"], ["BytesIO", "file", "generator", "multipart"]
 ASYNC_HTTPX_BODIES = ["bytes", "text"], ["async generator", "multipart"]
-REQUESTS_BODIES = ["bytes", "bytearray", "array", "text", "multipart"], ["BytesIO", "file", "generator"]
+REQUESTS_BODIES = ["bytes", "bytearray", "array", "text", "multipart"], ["BytesIO", "file", "pipe", "generator"]
 AIOHTTP_BODIES = (
     ["bytes", "bytearray", "text", "BytesIO", "StringIO"],
     ["file", "download", "async generator", "multipart"],
@@ -204,17 +206,13 @@ class Upload:
         if first in (Failure.CUTS_RESPONSE, Failure.RESPONDS_503):
             return "error"
 
-        # requests itself repeats a used generator on the same instance, and coord never takes it to another one.
-        if self == Upload("requests with max_retries", "generator", "PUT"):
-            return "damaged" if first is Failure.DISCONNECTS else "error"
-
         if first is Failure.REFUSES:
             return "intact"
         if self.method == "POST":
             return "error"
 
         # The connection has dropped during a PUT.
-        if self.library == "requests with max_retries":
+        if self.library == "requests with max_retries" and self.body not in ("pipe", "generator"):
             return "intact"
         if self.body in LIBRARIES[self.library].streams:
             return "error"
@@ -252,9 +250,14 @@ async def test_the_received_bytes(library: str, body: str, method: str) -> None:
     outcomes = {failures: outcome(await upload.stored(*failures)) for failures in SCENARIOS}
     assert outcomes == {failures: upload.documented_outcome(failures) for failures in SCENARIOS}
 
-    # With a single instance, coord changes nothing, except that it keeps aiohttp from repeating certain bodies.
+    # With a single instance, coord changes nothing, except that it keeps two libraries from repeating certain bodies.
     alone = outcomes[(Failure.DISCONNECTS,)]
-    if (library, method, alone) != ("aiohttp", "PUT", "error"):
+    if upload == Upload("requests with max_retries", "generator", "PUT"):
+        assert outcome(await upload.stored(Failure.DISCONNECTS, plain=True)) == "damaged"
+    elif upload == Upload("requests with max_retries", "pipe", "PUT"):
+        with pytest.raises(UnrewindableBodyError):
+            await upload.stored(Failure.DISCONNECTS, plain=True)
+    elif (library, method, alone) != ("aiohttp", "PUT", "error"):
         assert outcome(await upload.stored(Failure.DISCONNECTS, plain=True)) == alone
     elif body == "file" and AIOHTTP_REWINDS:
         assert outcome(await upload.stored(Failure.DISCONNECTS, plain=True)) == "intact"
