@@ -1,9 +1,11 @@
-"""What ``coord register`` logs while its service is not healthy yet."""
+"""``coord register`` while its health check fails."""
 
 from __future__ import annotations
 
 import sys
+from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.support.subprocesses import Subprocess
@@ -30,3 +32,16 @@ def test_a_failed_check_is_logged_on_one_line(check: str, reason: str, closed_po
     [line] = [line for line in process.text.splitlines() if "the check of" in line]
     assert reason in line
     assert "Traceback" not in process.text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="coord inherits orphans only on Linux")
+def test_a_check_that_times_out_leaves_no_zombie(tmp_path: Path) -> None:
+    """coord inherits orphans once its command has started. From then on, each check records the PID of its child."""
+    pids = tmp_path / "pids"
+    check = f"test -e {pids} || exit 0; sleep 60 & echo $! >> {pids}; wait"
+    register = "register", "orders", "127.0.0.1:1", f"--check-cmd={check}", "--check-every=0.2"
+    command = sys.executable, "-m", "coord.cli.main", *register, "--", "sh", "-c", f"touch {pids}; exec sleep 600"
+
+    with Subprocess(*command, environment={"COORD_ENDPOINTS": "memory://"}):
+        until(pids.exists, "the command has started")
+        until(lambda: any(not psutil.pid_exists(int(pid)) for pid in pids.read_text().split()), "a child is reaped")
