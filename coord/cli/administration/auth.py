@@ -219,6 +219,10 @@ def grant_permission(options: Options, /, role_name: str, access: str, **keys: A
     options.connect().auth.grant(role_name, access=_ACCESS[access], **keys)
     output.line(f"Role {role_name} updated")
 
+    # This may come from an unset shell variable. It is not refused, because it is also the usual way to grant all keys.
+    if not keys["key"] and (keys["prefix"] or keys["from_key"]):
+        output.problem(f"coord role: warning: the key is empty, so {role_name} now has {access} access to all keys")
+
 
 @role.command("revoke-permission", example="coord role revoke-permission shop shop/ --prefix")
 @_role_argument

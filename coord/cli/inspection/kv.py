@@ -126,12 +126,21 @@ def put(
 @prefix_option
 @from_key_option
 @click.option("--prev-kv", is_flag=True, help="Print the deleted keys.")
+@click.option("--yes", "-y", is_flag=True, help="Allow deleting all keys, or those from KEY to RANGE_END.")
 @click.pass_obj
-def delete(options: Options, key: str, range_end: str | None, prefix: bool, from_key: bool, prev_kv: bool) -> None:
+def delete(
+    options: Options, key: str, range_end: str | None, prefix: bool, from_key: bool, prev_kv: bool, yes: bool
+) -> None:
     """Delete a key or a range.
 
     Prints the number of deleted keys.
     """
+    # This refuses instead of asking, because a script that hides the output would hang at the question.
+    if range_end and not yes:  # the user may mean two keys, or one with a space
+        raise click.UsageError(f"this would delete every key from {key!r} up to {range_end!r}; confirm with --yes")
+    if not key and (prefix or from_key) and not yes:  # as from an unset shell variable
+        raise click.UsageError("this would delete all keys; confirm with --yes")
+
     result = options.connect().delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=prev_kv)
 
     if options.json:
