@@ -14,14 +14,18 @@ from collections.abc import Mapping, Sequence
 from coord._core.version import __version__
 from coord.server import proxy
 from coord.server.config import flags
-from coord.server.config.environment import from_environment, variable
+from coord.server.config.environment import from_environment, variable, variables_in_use
 from coord.server.config.errors import ConfigError
 from coord.server.config.file import from_file
+from coord.server.config.flag_table import FLAGS
 from coord.server.config.server_config import ServerConfig
 from coord.server.runtime import logs
 from coord.server.version import ETCD_VERSION
 
 _CONFIG_FILE = "config-file"
+_OWN_FLAGS = ("backup-dir", "backup-interval", "backup-keep", "client-cert-allowed-cn", "join", "require-auth")
+"""Flags that protect data, and that etcd does not have. Beside a configuration file, they must not be lost silently."""
+
 _STDERR = 2  # the descriptor, because `sys.stderr` is None if it was closed
 
 
@@ -76,12 +80,34 @@ def configure(words: Sequence[str], environ: Mapping[str, str], *, terminal: boo
 
     path = given.pop(_CONFIG_FILE, "") or environ.get(variable(_CONFIG_FILE), "")
     if path:
-        warnings = ["loaded settings from a file; other flags are ignored"]
-        file_settings = from_file(path, warnings.append)
-        return flags.build(file_settings, warnings)
+        return _configure_from_file(path, given, environ)
 
     environment_settings, warnings = from_environment(given, environ)
     return flags.build({**environment_settings, **given}, warnings, terminal=terminal)
+
+
+def _configure_from_file(path: str, given: Mapping[str, str], environ: Mapping[str, str]) -> ServerConfig:
+    """Build the configuration from a file, with a warning that names the flags and variables that it overrides."""
+    warnings: list[str] = []
+    settings = from_file(path, warnings.append)
+
+    ignored = [f"--{name}" for name in given]
+    ignored += [name for name in variables_in_use(environ) if name != variable(_CONFIG_FILE)]
+    if ignored:
+        warnings.append(f"ignoring {', '.join(ignored)}, because all settings come from {path}")
+    config = flags.build(settings, warnings)
+
+    # Whatever starts etcd must start this server. etcd accepts any variable, so only a flag can be an error.
+    for name in _OWN_FLAGS:
+        if name in given and not _file_agrees(settings, name, given[name]):
+            raise ConfigError(f"--{name} has no effect with --config-file; move the setting into {path}")
+    return config
+
+
+def _file_agrees(settings: Mapping[str, str], name: str, text: str) -> bool:
+    """Return whether the file gives a flag this value, in any spelling, such as 60m for 1h."""
+    flag = FLAGS[name]
+    return name in settings and flags.read_value(flag, settings[name]) == flags.read_value(flag, text)
 
 
 def _versions() -> str:

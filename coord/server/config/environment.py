@@ -23,8 +23,7 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
 
     Source: etcd pkg/flags/flag.go SetFlagsFromEnv.
     """
-    names = {variable(flag): flag for flag in FLAGS}
-    names |= {variable(EXPERIMENTAL + flag): flag for flag in FLAGS}
+    names = _flags_by_variable()
 
     values: dict[str, str] = {}
     warnings: list[str] = []
@@ -43,3 +42,14 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
         elif flag is not None and environ[key]:
             values[flag] = environ[key]
     return values, warnings
+
+
+def variables_in_use(environ: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that set a flag. An empty variable counts as unset."""
+    return sorted(name for name in _flags_by_variable() if environ.get(name))
+
+
+def _flags_by_variable() -> dict[str, str]:
+    names = {variable(flag): flag for flag in FLAGS}
+    names |= {variable(EXPERIMENTAL + flag): flag for flag in FLAGS}
+    return names

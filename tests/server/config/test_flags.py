@@ -399,3 +399,38 @@ def test_a_quiet_watch_is_notified_well_within_five_minutes_of_history() -> None
     """It resumes from its last notification, and an event suppresses the next one."""
     assert config_of().watch_progress_interval_s == ServerConfig().watch_progress_interval_s
     assert config_of().watch_progress_interval_s < 5 * 60 / 3
+
+
+def test_one_warning_names_the_settings_that_a_file_overrides(tmp_path: Path) -> None:
+    path = tmp_path / "server.yaml"
+    path.write_text("name: a")
+    harmless = {"ETCD_CONFIG_FILE": str(path), "ETCD_CORS": "", "ETCD_VERSION": "3"}
+    ignored = {"ETCD_BACKUP_DIR": "x", "ETCD_EXPERIMENTAL_MAX_LEARNERS": "invalid", "ETCD_NAME": "c"}
+
+    usual = configure([], harmless).warnings
+    warnings = configure(["--name=b"], harmless | ignored).warnings
+
+    assert not any("ignor" in warning for warning in usual)
+    assert set(warnings) - set(usual) == {
+        f"ignoring --name, {', '.join(ignored)}, because all settings come from {path}"
+    }
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "backup-dir=b",
+        "backup-interval=2h",
+        "backup-keep=3",
+        "client-cert-allowed-cn=a",
+        "join=127.0.0.1:1",
+        "require-auth",
+    ],
+)
+def test_a_flag_that_protects_data_must_agree_with_the_file(tmp_path: Path, flag: str) -> None:
+    path = tmp_path / "server.yaml"
+    path.write_text("{backup-dir: a, backup-interval: 1h}")
+    configure([f"--config-file={path}", "--backup-dir=a", "--backup-interval=60m"], {})
+
+    with pytest.raises(ConfigError, match="has no effect with --config-file"):
+        configure([f"--config-file={path}", f"--{flag}"], {})
