@@ -53,6 +53,7 @@ class OutgoingConnection:
     """Sends frames to one member, and reconnects until it is stopped.
 
     Attributes:
+        urls: The URLs to try in turn. A change takes effect at the next attempt.
         url: The URL in use, or the next one to try.
         connected_at: The loop time when it connected, or None while disconnected.
     """
@@ -69,7 +70,7 @@ class OutgoingConnection:
         """Try `urls` in turn. `broken` is called when a connection closes or an attempt fails."""
         self.url = urls[0]
         self.connected_at: float | None = None
-        self._urls = urls
+        self.urls = urls
         self._path = path
         self._certificates = certificates
         self._headers = headers
@@ -111,7 +112,7 @@ class OutgoingConnection:
                 self._broken(error)
 
             attempts += 1
-            self.url = self._urls[attempts % len(self._urls)]
+            self.url = self.urls[attempts % len(self.urls)]
             await asyncio.sleep(delay)
 
     async def _connect_and_serve(self) -> None:

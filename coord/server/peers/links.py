@@ -71,6 +71,16 @@ class Peers:
         self._peers: dict[int, Peer] = {}
         self._stopping: set[asyncio.Task[None]] = set()
 
+    def keep_connections(self, members: Mapping[int, Sequence[str]]) -> None:
+        """Let connected members that have moved keep their connections, and dial the new URLs once those break.
+
+        A member is restarted only after its URLs were changed. Until then, it listens at the old ones. Call this
+        before `set_members`, which would disconnect from it.
+        """
+        for member, peer in self._peers.items():
+            if members.get(member) and peer.connected():
+                peer.move(members[member])
+
     def set_members(self, members: Mapping[int, Sequence[str]]) -> None:
         """Connect to exactly these members at these URLs, skipping the local member."""
         wanted = {}
@@ -199,6 +209,7 @@ class Peer:
         self._logged: set[str] = set()  # why it is unreachable; empty if reachable
         self._reachable_timer: asyncio.TimerHandle | None = None
         self._channels: dict[OutgoingConnection, Any] = {}  # gRPC channels to the URLs that these connections use
+        self._channel_urls: dict[OutgoingConnection, str] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self.urgent = self._connect(urls, URGENT_PATH)
         self.bulk = self._connect(urls, BULK_PATH)
@@ -218,6 +229,12 @@ class Peer:
         since = self.urgent.connected_at
         return since is not None and asyncio.get_running_loop().time() - since >= seconds
 
+    def move(self, urls: Sequence[str]) -> None:
+        """Use these URLs for future connections, and keep the open ones."""
+        self.urls = tuple(urls)
+        self.urgent.urls = self.urls
+        self.bulk.urls = self.urls
+
     async def stop(self) -> None:
         """Close the connections."""
         self._cancel_reachable_timer()
@@ -228,16 +245,18 @@ class Peer:
         """Return the gRPC channel that belongs to `connection`, opening one to its current URL if needed."""
         old = self._channels.get(connection)
         if old is not None:
-            if connection.connected_at is None or not is_failing(old):
+            moved = self._channel_urls[connection] not in (*self.urls, connection.url)
+            reconnected = connection.connected_at is not None and is_failing(old)
+            if not moved and not reconnected:
                 return old
 
-            # The member has reconnected, possibly at a different URL. The old channel would fail calls until its next
-            # attempt.
+            # The old channel would fail calls: until its next attempt, or forever if the member has moved.
             task = asyncio.ensure_future(old.close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
         self._channels[connection] = self._dialer.open(connection.url)
+        self._channel_urls[connection] = connection.url
         return self._channels[connection]
 
     def _opened(self) -> None:

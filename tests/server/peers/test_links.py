@@ -116,3 +116,24 @@ async def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pyte
         peers.set_members({3: [first.url, second.url]})
         await until(lambda: first.calls and second.calls)
         await peers.stop()
+
+
+async def test_calls_follow_a_moved_member_once_its_connection_breaks() -> None:
+    dialer = Dialer(Certificates(Security()))
+    peers = Peers(MemberIdentity(cluster_id=1, member_id=2), dialer, IGNORED_EVENTS)
+    async with listener() as old, listener() as new:
+        peers.set_members({3: [old.url]})
+        await until(lambda: peers.connected(3))
+        peer = peers._peers[3]
+        old_channel = peer.channel(peer.urgent)
+
+        peers.keep_connections({3: [new.url]})
+        peers.set_members({3: [new.url]})
+        assert peer.channel(peer.urgent) is old_channel
+
+        assert peer.urgent._transport is not None
+        peer.urgent._transport.abort()
+        await until(lambda: peer.urgent.url == new.url and peers.connected(3))
+        assert peer.channel(peer.urgent) is not old_channel
+
+        await peers.stop()

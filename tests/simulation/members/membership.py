@@ -17,7 +17,7 @@ from coord._wire.statuses import Refused, Status
 from coord.server.peers.connections import MISSED_PINGS, PING_SECONDS
 from tests.simulation.members.faults import FOUNDING_FAULTS, Fault, move_leader
 from tests.simulation.members.loop import require
-from tests.simulation.members.machine import Machine, peer_url
+from tests.simulation.members.machine import PEER_PORT, Machine, peer_url
 
 if TYPE_CHECKING:
     from tests.simulation.members.simulation import Simulation
@@ -27,6 +27,9 @@ _PATIENCE_SECONDS: Final = 3.0
 
 _NOTICE_SECONDS: Final = (MISSED_PINGS + 1) * PING_SECONDS
 """After this time, no member considers a dead machine connected."""
+
+_RECONNECT_SECONDS: Final = 1.0
+"""Time for the members to restore the connections that a fault has broken."""
 
 
 def can_spare(run: Simulation, victim: Machine) -> bool:
@@ -152,6 +155,29 @@ async def lose_disk_while_founding(run: Simulation, victim: Machine, seconds: fl
         victim.lose_disk(run.random.choice((None, victim.early_image)))
         await asyncio.sleep(run.random.choice((0, 0, seconds)))
         victim.start()
+
+
+async def move_member(run: Simulation, victim: Machine) -> None:
+    """Store a new peer URL for a member of a healthy cluster, and then restart it there during a fault."""
+    await asyncio.sleep(_RECONNECT_SECONDS)
+    assert victim.member is not None
+
+    port = PEER_PORT + 1
+    request = pb.MemberUpdateRequest(ID=victim.member.identity.member_id, peerURLs=[peer_url(victim.host, port)])
+    await _retry_until_applied(run, methods.MEMBER_UPDATE, request, statuses.PEER_URLS_EXIST)
+
+    # Nothing listens at the new URL yet.
+    for machine in run.members():
+        try:
+            await run.clients.put(b"reg/moved", host=machine.host)
+            await run.clients.read(b"reg/", machine.host)
+        except Refused as refused:
+            require(False, f"{machine.host} stopped serving when the URL of {victim.host} was updated: {refused}")
+
+    victim.use_peer_port(port)
+    victim.stop()
+    fault = run.random.choice(FOUNDING_FAULTS)
+    await fault(run, run.random.choice(run.members()), run.random.uniform(0, 1))
 
 
 async def remove_dead_members(run: Simulation) -> None:

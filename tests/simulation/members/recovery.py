@@ -14,7 +14,7 @@ from coord.server.snapshot.recover import Survivor, recover
 from tests.simulation.members.faults import delay, partition, slow_disk
 from tests.simulation.members.history import events_of
 from tests.simulation.members.loop import require
-from tests.simulation.members.machine import Machine, peer_url
+from tests.simulation.members.machine import Machine
 
 if TYPE_CHECKING:
     from tests.simulation.members.simulation import Simulation
@@ -88,7 +88,7 @@ def _recover(run: Simulation, survivor: Machine, founders: list[Machine]) -> Non
     for machine in founders:
         if machine is not survivor:
             machine.lose_disk()
-        machine.config.initial_cluster = ",".join(f"{founder.host}={peer_url(founder.host)}" for founder in founders)
+        machine.config.initial_cluster = ",".join(f"{founder.host}={founder.peer_url}" for founder in founders)
         machine.config.initial_cluster_state = "new"
         machine.config.join = []
         machine.start()

@@ -36,6 +36,7 @@ def test_sampled_schedules_keep_every_guarantee() -> None:
     assert all(totals[what] for what in ("disturbed foundings", "restores", "replacements", "joins")), totals
     assert all(totals[what] for what in ("early images", "late images", "dead machines", "recoveries")), totals
     assert totals["joins by list"], totals
+    assert totals["moves"], totals
 
 
 def test_a_removed_machine_that_starts_empty_is_not_admitted() -> None:
