@@ -47,8 +47,11 @@ _STREAMS_PER_CHANNEL = 1000
 
 _LOGIN_NEEDED = (statuses.USER_EMPTY, statuses.PERMISSION_DENIED_STATUS)
 
-# No keepalive pings: servers disconnect clients that ping often, and the health checks detect dead members.
 _CHANNEL_OPTIONS = (
+    # Health checks replace a dead connection only while another member is healthy. Pings replace it otherwise. They are
+    # rare, because servers disconnect clients that ping often.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 20_000),  # recent releases of grpcio wait for a minute regardless
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_receive_message_length", -1),
     ("grpc.enable_http_proxy", 0),
