@@ -47,7 +47,11 @@ spec:
     - ports: [{port: client}]
       from:
         - podSelector: {}
-    - ports: [{port: metrics}] # open to every source: add a `from` for your Prometheus
+    - ports: [{port: metrics}] # a flood here can stall the server
+      from:
+        - podSelector: {}
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring} # the namespace of your Prometheus
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -354,6 +354,13 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
     members.wait_until_ready(members.start(1))
 
 
+def test_no_port_of_the_pods_is_open_to_every_source() -> None:
+    documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    [policy] = [document for document in documents if document["kind"] == "NetworkPolicy"]
+
+    assert all(rule.get("from") for rule in policy["spec"]["ingress"])
+
+
 KUBECTL = """
 kubectl() {  # stores each Secret and ConfigMap as a folder; as in a pod, a Secret's files are links
     case $2 in
