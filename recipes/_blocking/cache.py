@@ -74,19 +74,19 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         return self._mirror.revision
 
     def __getitem__(self, key: str | bytes) -> KeyValue:
-        item = self._mirror._values.get(to_bytes(key))
+        item = self._mirror.get(key)
         if item is None:
             raise KeyError(key)
         return item
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, (str, bytes)) and self._mirror._values.get(to_bytes(key)) is not None
+        return isinstance(key, (str, bytes)) and self._mirror.get(key) is not None
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self.snapshot)
 
     def __len__(self) -> int:
-        return len(self._mirror._values)
+        return self._mirror.count()
 
     def get(self, key: str | bytes, *, at_least: int = 0, timeout: Timeout = DEFAULT) -> KeyValue | None:
         """Return a key's `KeyValue`, or None if it does not exist. With `at_least`, first wait for that revision.
@@ -98,7 +98,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         """
         if self.revision < at_least:
             self.wait_for(at_least, timeout=timeout)
-        return self._mirror._values.get(to_bytes(key))
+        return self._mirror.get(key)
 
     def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> RangeSnapshot[KeyValue]:
         """Wait until the cache has reached `revision`, such as the revision of a write, and return a snapshot.
