@@ -10,13 +10,15 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, ClosedError, UsageError, WaitTimeout
-from coord.ops import Delete, Txn
+from coord.ops import Delete, Get, Put, Txn
 from coord.recipes._blocking.cache import KeyCache
 from coord.recipes.cache import AsyncKeyCache, CacheChange
 from tests.recipes.config.stepped import Client
@@ -177,3 +179,53 @@ def test_invalid_arguments() -> None:
         client.sandbox.server.put(b"anything", b"")
         catch_up(everything)
         assert list(everything) == [b"anything"]
+
+
+@pytest.mark.parametrize(
+    "sees_both", [lambda cache: len(cache) == 2, lambda cache: "app/b" in cache, lambda cache: bool(cache.get("app/b"))]
+)
+def test_a_lookup_never_shows_part_of_a_transaction(
+    monkeypatch: pytest.MonkeyPatch, sees_both: Callable[[KeyCache], bool]
+) -> None:
+    """Another thread reads when the cache has applied the first of two keys."""
+    sandbox = Sandbox()
+    results: list[bool] = []
+    reader = threading.Thread(target=lambda: results.append(sees_both(cache)))
+
+    def read_in_between(item: Any) -> bool:
+        if item.key == b"app/b":
+            reader.start()
+            reader.join(0.05)  # it should be blocked
+        return True
+
+    with KeyCache(Client(sandbox, number=1), "app/", prefix=True) as cache:
+        monkeypatch.setattr(cache._mirror, "_is_visible", read_in_between)
+        sandbox.server.txn(Txn(then=(Put(b"app/a", b"1"), Put(b"app/b", b"1"))))
+        catch_up(cache)
+        reader.join()
+
+    assert results == [True]
+
+
+@pytest.mark.parametrize(("read_seconds", "outage_seconds", "opens_within"), [(20, 0, 26), (0, 7, 12)])
+def test_a_slow_read_gets_more_time_and_an_outage_does_not(
+    monkeypatch: pytest.MonkeyPatch, read_seconds: float, outage_seconds: float, opens_within: float
+) -> None:
+    """A request that is sent during the outage gets no response."""
+    sandbox = Sandbox()
+    sandbox.server.put(b"app/a", b"1")
+    started = sandbox.clock.now()
+
+    async def slow_range(_: object, request: Get, *, deadline: float) -> Any:
+        now = sandbox.clock.now()
+        arrival = now if request.count_only else now + read_seconds
+        if now < started + outage_seconds or arrival > deadline:
+            sandbox.clock.move_to(deadline)
+            raise CallTimeout("no response")
+        sandbox.clock.move_to(arrival)
+        return sandbox.server.range(request)
+
+    monkeypatch.setattr(Client, "range", slow_range)
+    with KeyCache(Client(sandbox, number=1), "app/", prefix=True, timeout=60) as cache:
+        assert len(cache) == 1
+        assert sandbox.clock.now() - started < opens_within
