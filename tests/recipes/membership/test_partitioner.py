@@ -24,7 +24,7 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, LockLost, ShardLost, UsageError
+from coord.errors import CallTimeout, ClosedError, LockLost, ShardLost, UsageError
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.membership.partitioner import Partitioner, Shard
 from coord.recipes.membership import partitioner
@@ -422,3 +422,17 @@ def test_invalid_arguments() -> None:
     assert part.shards == 4
     with pytest.raises(UsageError):
         part.owned  # noqa: B018  # looking is what fails
+
+
+def test_iterating_takes_no_shards_unless_the_partitioner_is_open() -> None:
+    client = Client(Sandbox(), number=1)
+    part = Partitioner(client, "orders", 4)
+
+    with pytest.raises(UsageError, match="not open"):
+        next(part.changes())
+    assert not client.requests
+
+    part.open()
+    part.close()
+    with pytest.raises(ClosedError):
+        next(part.changes())
