@@ -145,7 +145,8 @@ class Account:
             if has_users != (self.user is not None):
                 self.ended = True
 
-        self.status = await self.client.status(timeout=3)
+        with suppress(PermissionDenied):  # etcd 3.6.0 to 3.6.11 shows its status only to root
+            self.status = await self.client.status(timeout=3)
 
     async def _sample_depths(self) -> None:
         """Record the depths of the first queues, and forget the samples of all others."""

@@ -32,7 +32,8 @@ def list_leases(options: Options) -> None:
     if options.json:
         output.as_json({"leases": rows})
     else:
-        cells = ((row["id"], f"{row['remaining']}s", " ".join(row["keys"])) for row in rows)
+        no_keys = "(none in this namespace)" if client.namespace else ""  # leases belong to the whole cluster
+        cells = ((row["id"], f"{row['remaining']}s", " ".join(row["keys"]) or no_keys) for row in rows)
         output.table(("ID", "REMAINING", "KEYS"), cells)
 
 

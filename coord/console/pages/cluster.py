@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from coord import aio
@@ -18,6 +18,14 @@ from coord.types import ClusterMember, LeaseInfo, ServerStatus
 
 _LEASES_PER_PAGE: Final = 20
 _INSPECTED_KEYS: Final = 100
+
+
+class _MemberRow(NamedTuple):
+    """A member, and its status unless it is unreachable or has `denied` the request."""
+
+    member: ClusterMember
+    status: ServerStatus | None
+    denied: bool
 
 
 async def cluster(page: PageRequest) -> dict[str, Any]:
@@ -36,8 +44,9 @@ async def cluster(page: PageRequest) -> dict[str, Any]:
 
     return {
         "status": account.status,
+        "status_denied": any(row.denied for row in members or ()),
         "members": None if members is None else page.paginate(members, "members"),
-        "committed": max((status.raft_index for _, status in members or () if status), default=0),
+        "committed": max((row.status.raft_index for row in members or () if row.status), default=0),
         "alarms": await _alarms(client),
         "leases": leases,
         "processes": await account.processes(),
@@ -66,17 +75,14 @@ async def outage(client: aio.Client) -> dict[str, Any]:
     try:
         members = await _members(client)
     except CoordError:  # no server responds, or the list needs a login
-        results = await _statuses(client, client.endpoints)
-        responses = (ServerStatus, PermissionDenied, AuthenticationFailed)  # a refusal is a response too
-        responding = [isinstance(result, responses) for result in results]
-        servers = [(endpoint, (), responds) for endpoint, responds in zip(client.endpoints, responding, strict=True)]
-        # Without the list of members the quorum is unknown, which the template recognizes by 0.
-        return {"servers": servers, "responding": sum(responding), "quorum": 0}
+        return await _outage_by_endpoint(client)
+    if any(row.denied for row in members):  # a denial does not say which member has sent it
+        return await _outage_by_endpoint(client)
 
-    voters = [status for member, status in members if not member.learner]
+    voters = [row.status for row in members if not row.member.learner]
     return {
         "servers": [
-            (member.name or f"{member.id:x}", member.client_urls, status is not None) for member, status in members
+            (member.name or f"{member.id:x}", member.client_urls, status is not None) for member, status, _ in members
         ],
         "responding": sum(status is not None for status in voters),
         "voters": len(voters),
@@ -84,15 +90,36 @@ async def outage(client: aio.Client) -> dict[str, Any]:
     }
 
 
-async def _members(client: aio.Client) -> list[tuple[ClusterMember, ServerStatus | None]]:
-    """Return the members sorted by name, each with its status, or with None if that cannot be read."""
+async def _outage_by_endpoint(client: aio.Client) -> dict[str, Any]:
+    """Show which of the client's own endpoints respond."""
+    results = await _statuses(client, client.endpoints)
+    responses = (ServerStatus, PermissionDenied, AuthenticationFailed)  # a refusal is a response too
+    responding = [isinstance(result, responses) for result in results]
+    servers = [(endpoint, (), responds) for endpoint, responds in zip(client.endpoints, responding, strict=True)]
+
+    # Without the list of members the quorum is unknown, which the template recognizes by 0.
+    return {"servers": servers, "responding": sum(responding), "quorum": 0}
+
+
+async def _members(client: aio.Client) -> list[_MemberRow]:
+    """Return the members with their statuses, sorted by name."""
     members = sorted(await client.members(serializable=True, timeout=2), key=lambda member: member.name)
 
     # The advertised URLs may not be reachable from here, so the client's own endpoints are asked too.
     advertised = [url for member in members for url in member.client_urls]
-    results = await _statuses(client, [*client.endpoints, *advertised])
+    urls = [*client.endpoints, *advertised]
+    results = await _statuses(client, urls)
     statuses = {result.header.member_id: result for result in results if isinstance(result, ServerStatus)}
-    return [(member, statuses.get(member.id)) for member in members]
+
+    # etcd 3.6.0 to 3.6.11 shows its status only to root. A denial names no member, so it is matched by its URL.
+    denying = {url for url, result in zip(urls, results, strict=True) if isinstance(result, PermissionDenied)}
+    if denying and denying.isdisjoint(advertised):  # it may have come from any member
+        denying = set(advertised)
+
+    return [
+        _MemberRow(member, statuses.get(member.id), denied=not denying.isdisjoint(member.client_urls))
+        for member in members
+    ]
 
 
 async def _statuses(client: aio.Client, endpoints: Sequence[str]) -> list[ServerStatus | CoordError]:

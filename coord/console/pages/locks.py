@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from urllib.parse import unquote
 
 from coord.console.charts import wait_diagram
 from coord.console.commands import Command
@@ -69,9 +70,10 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
     if not page.account.feed.writable.to_keys(lease.keys):
         raise PermissionDenied("revoking a lease needs write permission on all of its keys")
 
+    # The list may be cut off, so locks come first, then instances and jobs, and then other keys.
     roles = _roles(page, lease.id)
-    locks_first = sorted(lease.keys, key=lambda key: (key not in roles, key))
-    items = [roles.get(key) or f"key {clip(key)}" for key in locks_first[:PAGE_SIZE]]
+    ordered = sorted(lease.keys, key=lambda key: (key not in roles, not _describe(key), key))
+    items = [roles.get(key) or _describe(key) or f"key {clip(key)}" for key in ordered[:PAGE_SIZE]]
     if len(lease.keys) > PAGE_SIZE:
         items.append(f"and {len(lease.keys) - PAGE_SIZE:,} more")
 
@@ -82,15 +84,31 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
         title = f"Revoke lease {lease.id:x}?"
         button = "Revoke lease"
 
+    # A lease belongs to the whole cluster, but a client sees only those of its keys that are in its namespace.
+    text = f"This revokes lease {lease.id:x}, which has {plural(len(lease.keys), 'key')}. Its owner loses:"
+    if page.client.namespace and not lease.keys:
+        text = f"Lease {lease.id:x} has no keys in this namespace. It may hold another application's locks."
+
     return Prompt(
         title=title,
         button=button,
-        text=f"This revokes lease {lease.id:x}, which has {plural(len(lease.keys), 'key')}. Its owner loses:",
+        text=text,
         items=items,
         warning=f"The holder keeps running until it notices, which can take {duration(lease.granted)}, or longer if it "
         "hangs. Meanwhile the next holder runs too. Only writes that check the fencing token are safe.",
         command=Command("lease revoke", [f"{lease.id:x}"]),
     )
+
+
+def _describe(key: bytes) -> str:
+    """Describe the key of a service instance or a claimed job. Return "" for any other key."""
+    match key.split(b"/"):
+        case [b"coord", b"services", name, instance] if not instance.startswith(b"!"):  # "!" marks a drain
+            return f"its instance of service {clip(unquote(name))}"
+        case [b"coord", b"queues", name, b"taken", b"by", _]:
+            return f"its claim on a job of queue {clip(unquote(name))}"
+        case _:
+            return ""
 
 
 def _roles(page: PageRequest, lease: int) -> dict[bytes, str]:
@@ -100,7 +118,8 @@ def _roles(page: PageRequest, lease: int) -> dict[bytes, str]:
         for contender in lock.contenders:
             if contender.lease != lease:
                 continue
-            subject = f"{lock.kind} {clip(lock.name)}"
+            kind = "election" if lock.is_election else lock.kind
+            subject = f"{kind} {clip(lock.name)}"
             if contender.holds:
                 roles[contender.key] = f"{subject}, held by {who(contender)}"
             else:
