@@ -22,7 +22,15 @@ _URL_PASSWORD: Final = re.compile(r"\A(?>.*?://[^:/]*+(?=:))(?P<part>:(?P<secret
 _BARE_PASSWORD: Final = re.compile(r"\A[^:/]*+(?P<part>:(?!//)(?P<secret>.*))@", re.DOTALL)
 """As in ``user:secret@host``. The colon must not be that of a scheme."""
 
-_PASSWORD_PARAMETER: Final = re.compile(r"(?P<part>(?:\A|[?&;,\s])[\w.-]*password=(?P<secret>.+))", re.DOTALL | re.I)
+_PASSWORD_PARAMETER: Final = re.compile(
+    r"""
+    (?P<part>
+        (?: \A | [?&;,\s] | \\u0026 )  # Go escapes "&" in JSON
+        [\w.-]* (?: password | passwd | pwd ) = (?P<secret>.+)
+    )
+    """,
+    re.DOTALL | re.IGNORECASE | re.VERBOSE,
+)
 """As in ``host;password=secret``. Each format ends a value differently, so this takes the rest of the address."""
 
 _QUERY: Final = re.compile(r"\A(?:.*@)?+[^?]*+(?P<part>\?.*)", re.DOTALL)

@@ -43,6 +43,9 @@ REDACTED = [
     ("host:1?password=S3CRET@S3CRET", "...", "host:*"),
     ("host=db password='S3CRET S3CRET'", "host=db", "host=db password=*"),
     ('Server=db;Password="S3CRET"', "Server=db", "Server=db;Password=*"),
+    ("sqlserver://host;uid=a;PWD=S3CRET", "sqlserver://host;uid=a", "sqlserver://host;uid=a;PWD=*"),
+    ("host=db passwd=S3CRET", "host=db", "host=db passwd=*"),
+    (r"pg://host?a=b\u0026password=S3CRET", "pg://host", r"pg://host?a=b\u0026password=*"),
     ("host:1,password=S3CRET", "host:1", "host:1,password=*"),
     ("pg://host?ssl-password=S3CRET", "pg://host", "pg://host?ssl-password=*"),
     ("jdbc:mysql://ana:S3CRET@host", "host", "jdbc:*@host"),
@@ -139,7 +142,7 @@ def test_the_command_that_a_dialog_offers(address: str) -> None:
 
 
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("piece", ["a", ":", "@", "?a", "://a:", "://a/", ";a", " "])
+@pytest.mark.parametrize("piece", ["a", ":", "@", "?a", "://a:", "://a/", ";a", " ", r"\u0026"])
 def test_a_hostile_address_does_not_stall_its_reader(piece: str) -> None:
     """A quadratic pattern would need hours."""
     address = piece * 500_000
