@@ -73,6 +73,24 @@ def test_the_longest_ejections_are_kept_if_all_fail() -> None:
     assert ejections.ejected(INSTANCES, now=4) == {b"c", b"d"}
 
 
+def test_an_instance_that_keeps_failing_is_ejected_again() -> None:
+    """Only one of the two may be ejected. A single failure of "b" displaces "a", until "a" fails again."""
+    ejections = Ejections(first=5)
+    for now, key in enumerate([b"a", b"b", b"a"]):
+        ejections.failed(key, now)
+        assert ejections.ejected([b"a", b"b"], now) == {key}
+
+
+def test_a_burst_of_failures_does_not_displace_a_long_ejection() -> None:
+    ejections = Ejections(first=5)
+    for now in (0, 5, 15):  # the third ejection lasts 20 s
+        ejections.failed(b"a", now)
+
+    for _ in range(3):
+        ejections.failed(b"b", now=16)
+    assert ejections.ejected([b"a", b"b"], now=17) == {b"a"}
+
+
 @given(
     failures=st.lists(st.tuples(st.sampled_from(INSTANCES), st.floats(0, 30)), max_size=40),
     present=st.sets(st.sampled_from(INSTANCES)),
