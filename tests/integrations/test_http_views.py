@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 from unittest.mock import Mock
 
@@ -21,7 +22,8 @@ import pytest
 import requests
 
 import coord
-from coord.errors import PermissionDenied
+from coord.errors import AuthenticationFailed, PermissionDenied, RequestRefused
+from coord.integrations import _retry
 from coord.integrations._retry import AsyncServices, Services
 from coord.integrations.aiohttp import middleware
 from coord.integrations.grpc import channel
@@ -143,16 +145,34 @@ async def test_an_asyncio_request_fails_once_the_program_has_closed_its_default_
         await services.attempts("orders")
 
 
-def test_a_request_works_after_its_permission_was_restored() -> None:
+def test_a_request_works_after_the_default_client_was_closed_and_configured(server: FaultyServer) -> None:
     services = Services()
+    with coord.default_client():
+        services.attempts("orders")
 
-    def is_refused() -> bool:
-        try:
-            services.attempts("orders")
-        except PermissionDenied:
-            return True
-        return False
+    coord.configure(timeout=PATIENCE + 1)
+    assert services.attempts("orders").address == ADDRESS
 
+
+async def test_an_asyncio_request_works_after_the_default_client_was_closed_and_configured(
+    server: FaultyServer,
+) -> None:
+    services = AsyncServices()
+    async with coord.aio.default_client():
+        await services.attempts("orders")
+        await asyncio.sleep(0)  # as above
+
+    coord.configure(timeout=PATIENCE + 1)
+    assert (await services.attempts("orders")).address == ADDRESS
+    await coord.aio.default_client().close()
+
+
+# --- refusals
+
+
+@pytest.fixture
+def secured() -> Iterator[FaultyServer]:
+    """A server with the users "root" and "app", whose password is "secret"."""
     with FaultyServer(bcrypt_cost=4) as server:
         for user in ("root", "app"):
             server.direct.auth.add_user(user, "secret")
@@ -160,22 +180,98 @@ def test_a_request_works_after_its_permission_was_restored() -> None:
             server.direct.auth.grant_role(user, user)
         server.direct.auth.grant("app", "", prefix=True, access=Access.READ)
         server.direct.auth.enable()
+        yield server
 
-        with (
-            coord.connect(server.url, user="root", password="secret", timeout=PATIENCE) as root,
-            coord.connect(server.url, user="app", password="secret", timeout=PATIENCE) as client,
-            coord.use_as_default(client),
-            root.register("orders", ADDRESS, ttl=60),
-        ):
-            assert not is_refused()
 
-            root.auth.revoke_role("app", "app")
-            with server.lose_replies():  # a permission is checked when a watch reconnects
-                pass
-            until(is_refused, "the view has ended")
+@pytest.fixture
+def root(secured: FaultyServer) -> Iterator[coord.Client]:
+    """The administrator of `secured`, who has registered one instance of "orders"."""
+    with (
+        coord.connect(secured.url, user="root", password="secret", timeout=PATIENCE) as client,
+        client.register("orders", ADDRESS, ttl=60),
+    ):
+        yield client
 
-            root.auth.grant_role("app", "app")
-            assert not is_refused()
+
+@contextmanager
+def logged_in(server: FaultyServer) -> Iterator[None]:
+    """Use a new client of "app" as the default."""
+    client = coord.connect(server.url, user="app", password="secret", timeout=PATIENCE)
+    with client, coord.use_as_default(client):
+        yield
+
+
+@asynccontextmanager
+async def async_logged_in(server: FaultyServer, password: str) -> AsyncIterator[None]:
+    async with coord.aio.connect(server.url, user="app", password=password, timeout=PATIENCE) as client:
+        with coord.aio.use_as_default(client):
+            yield
+
+
+def is_refused(services: Services, kind: type[RequestRefused]) -> bool:
+    try:
+        services.attempts("orders")
+    except kind:
+        return True
+    return False
+
+
+def test_a_request_works_after_its_permission_was_restored(secured: FaultyServer, root: coord.Client) -> None:
+    services = Services()
+    with logged_in(secured):
+        assert not is_refused(services, PermissionDenied)
+
+        root.auth.revoke_role("app", "app")
+        with secured.lose_replies():  # a permission is checked when a watch reconnects
+            pass
+        until(lambda: is_refused(services, PermissionDenied), "the view has ended")
+
+        root.auth.grant_role("app", "app")
+        assert not is_refused(services, PermissionDenied)
+
+
+def test_only_a_new_client_logs_in_immediately_after_a_password_was_rejected(
+    secured: FaultyServer, root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Once the password is right again, a request can fail only because it has not logged in."""
+    monkeypatch.setattr(_retry, "LOGIN_PAUSE_SECONDS", math.inf)
+    services = Services()
+
+    with logged_in(secured):
+        services.attempts("orders")
+
+        root.auth.change_password("app", "changed")
+        with secured.lose_replies():  # a password is checked when a watch reconnects
+            pass
+        until(lambda: is_refused(services, AuthenticationFailed), "the view has ended")
+
+        root.auth.change_password("app", "secret")
+        assert is_refused(services, AuthenticationFailed)
+
+    with logged_in(secured):
+        assert not is_refused(services, AuthenticationFailed)
+
+
+async def test_a_new_client_whose_password_is_rejected_logs_in_again_after_a_pause(
+    secured: FaultyServer, root: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_retry, "LOGIN_PAUSE_SECONDS", math.inf)
+    services = AsyncServices()
+
+    async with async_logged_in(secured, password="secret"):
+        await services.attempts("orders")
+        await asyncio.sleep(0)  # lets the view's task start
+
+    async with async_logged_in(secured, password="next"):
+        with pytest.raises(AuthenticationFailed):
+            await services.attempts("orders")
+
+        await asyncio.to_thread(root.auth.change_password, "app", "next")
+        with pytest.raises(AuthenticationFailed):
+            await services.attempts("orders")
+
+        monkeypatch.setattr(_retry, "LOGIN_PAUSE_SECONDS", 0)
+        assert (await services.attempts("orders")).address == ADDRESS
 
 
 # --- concurrent first requests

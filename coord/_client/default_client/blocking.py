@@ -58,6 +58,7 @@ connect = Client
 _lock = threading.RLock()  # reentrant, since a signal handler may interrupt `default_client` and call it again
 _default: Client | None = None  # the own client
 _in_use = False  # whether `_default` was handed out; until then, `configure` may replace it
+_settings_version = 0  # how often `configure` has changed the settings
 
 
 def configure(
@@ -84,7 +85,7 @@ def configure(
     Raises:
         UsageError: If an argument is malformed, or a default client with other settings is in use.
     """
-    global _default, _in_use
+    global _default, _in_use, _settings_version
     with _lock:
         settings = merged(configured, url=url, namespace=namespace, user=user, password=password, tls=tls)
         if timeout is not DEFAULT:
@@ -110,7 +111,13 @@ def configure(
 
         configured.clear()
         configured.update(settings)
+        _settings_version += 1
         publish()
+
+
+def settings_version() -> int:
+    """Return a number that changes whenever `configure` changes the settings."""
+    return _settings_version
 
 
 @contextmanager
