@@ -66,6 +66,9 @@ class BeforeSigterm:
 
     A second SIGTERM skips the wait. `install` has no effect outside the main thread.
 
+    A handler from ``loop.add_signal_handler`` cannot be delayed, because the event loop learns of every signal through
+    its wakeup descriptor. The work then runs at the same time as that handler, and the signal is not sent again.
+
     Args:
         begin: Called in the main thread when the signal arrives. It should start the work and return immediately. Call
             `done` when the work has finished.
@@ -90,7 +93,7 @@ class BeforeSigterm:
     def done(self) -> None:
         """Forward the signal if it has arrived. Safe to call from any thread."""
         self._done = True
-        if self._begun:
+        if self._begun and not _belongs_to_loop(self._handler):
             signal_main_thread(signal.SIGTERM)
 
     def remove(self) -> None:
@@ -103,6 +106,24 @@ class BeforeSigterm:
         # A forked child inherits the handler, but not the work.
         if not self._begun and not self._done and fork.generation() == self._generation:
             self._begun = True
+            if _belongs_to_loop(self._handler):
+                self._handler(number, frame)  # it may be another `BeforeSigterm`, which gets no later signal
             self._begin()
         elif callable(self._handler):
             self._handler(number, frame)
+
+
+def _final_handler(handler: object) -> object:
+    """Return the handler that a signal reaches after any number of `BeforeSigterm` objects."""
+    while isinstance(owner := getattr(handler, "__self__", None), BeforeSigterm):
+        handler = owner._handler
+    return handler
+
+
+def _belongs_to_loop(handler: object) -> bool:
+    """Return whether `handler` leads to one that ``loop.add_signal_handler`` has installed."""
+    handler = _final_handler(handler)
+
+    # No public function tells. uvloop installs a method of its loop, and asyncio a function that does nothing.
+    is_method_of_loop = isinstance(getattr(handler, "__self__", None), asyncio.AbstractEventLoop)
+    return is_method_of_loop or getattr(handler, "__module__", None) == "asyncio.unix_events"
