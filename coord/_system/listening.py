@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import os
 import socket
 import sys
@@ -34,8 +35,9 @@ if sys.platform == "linux":
         """Return the listening sockets of this process."""
         result = []
         for descriptor, identity in _open_files(os.getpid()).items():
+            # Not `socket.socket`, which gevent replaces with a class that makes every descriptor non-blocking.
             try:  # SOCK_NONBLOCK: otherwise Python changes the mode of borrowed sockets after `setdefaulttimeout`
-                borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+                borrowed = _socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
             except OSError:
                 continue  # not a socket, or closed in the meantime
 

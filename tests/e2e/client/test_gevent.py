@@ -118,3 +118,46 @@ def test_eventlet_gets_a_clear_error(
     monkeypatch.delattr("select.poll")  # as eventlet.monkey_patch() does
     with coord.connect(shared.endpoint) as client, pytest.raises(coord.UsageError, match="eventlet"):
         use(client)
+
+
+SERVES = """
+import _socket, os, socket, time
+
+foreign, peer = _socket.socketpair()
+with socket.create_server(("127.0.0.1", 0)), client.serving("blocking-sockets", drain=0):
+    while not client.instances("blocking-sockets"):
+        time.sleep(0.01)
+assert os.get_blocking(foreign.fileno())
+"""
+
+
+def test_serving_leaves_other_sockets_blocking(shared: ServerProcess) -> None:
+    """Under systemd, standard output is such a socket, and would lose lines."""
+    subprocess.run([sys.executable, "-c", PATCHED_FIRST + SERVES, shared.endpoint], cwd=ROOT, timeout=90, check=True)
+
+
+TIMES_OUT = """
+import gevent, threading, time
+
+calls = threading.Semaphore(0)
+
+def time_out():
+    calls.release()
+    with gevent.Timeout(0.001):
+        time.sleep(60)
+
+with client.every("10ms", name="inside").start(time_out):
+    for _ in range(2):
+        assert calls.acquire(timeout=20)
+
+def time_out_the_caller():
+    raise around_run
+
+with gevent.Timeout(None, False) as around_run:
+    client.every("10ms", name="around").run(time_out_the_caller)
+"""
+
+
+def test_a_gevent_timeout_fails_only_one_background_call_but_ends_run(shared: ServerProcess) -> None:
+    """`gevent.Timeout` is not an `Exception`."""
+    subprocess.run([sys.executable, "-c", PATCHED_FIRST + TIMES_OUT, shared.endpoint], cwd=ROOT, timeout=90, check=True)
