@@ -11,13 +11,23 @@ from typing import Any, Final
 
 from coord._core import fork
 from coord._core.waiting import Listeners
-from coord._system.processes import call_for_main_thread, signal_main_thread
+from coord._system.processes import (
+    at_fork,
+    block_signal,
+    call_for_main_thread,
+    is_signal_blocked,
+    signal_main_thread,
+    system_thread_id,
+    unblock_signal,
+)
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
 """The exit code that a shell reports for a process killed by SIGTERM."""
 
 terminating: Final = Listeners()
 """Notified inside the signal handler of `exit_on_sigterm`, before anything is unwound."""
+
+_forking_threads: Final[set[int]] = set()  # those that block SIGTERM only until their fork is done
 
 
 def exit_on_sigterm() -> None:
@@ -28,7 +38,7 @@ def exit_on_sigterm() -> None:
     cancelled and awaited first. A second SIGTERM does not interrupt the cleanup.
 
     Call this function at startup. It has no effect outside the main thread, or if SIGTERM already has a handler.
-    The ``run()`` methods of scheduled jobs call it automatically.
+    The ``run()`` methods of scheduled jobs call it automatically. Child processes do not inherit the handler.
     """
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _leave)
@@ -127,3 +137,37 @@ def _belongs_to_loop(handler: object) -> bool:
     # No public function tells. uvloop installs a method of its loop, and asyncio a function that does nothing.
     is_method_of_loop = isinstance(getattr(handler, "__self__", None), asyncio.AbstractEventLoop)
     return is_method_of_loop or getattr(handler, "__module__", None) == "asyncio.unix_events"
+
+
+def _has_our_handler() -> bool:
+    """Return whether SIGTERM ends up in the handler of `exit_on_sigterm`."""
+    return _final_handler(signal.getsignal(signal.SIGTERM)) in (_leave, _ignore)
+
+
+def _block_before_fork() -> None:
+    """Block SIGTERM, because Python would discard one that reaches the child before `_reset_in_child`."""
+    if _has_our_handler() and not is_signal_blocked(signal.SIGTERM):
+        _forking_threads.add(system_thread_id())  # first, because a signal handler can raise in the next call
+        block_signal(signal.SIGTERM)
+
+
+def _unblock_after_fork() -> None:
+    """Undo `_block_before_fork`. If the application itself has blocked SIGTERM, it stays blocked."""
+    thread_id = system_thread_id()
+    if thread_id in _forking_threads:
+        try:
+            unblock_signal(signal.SIGTERM)
+        finally:
+            _forking_threads.discard(thread_id)
+
+
+def _reset_in_child() -> None:
+    """Let SIGTERM kill a forked child, as it kills a spawned one. Process pools hang if their workers survive it."""
+    if _has_our_handler():
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    _unblock_after_fork()
+    _forking_threads.clear()  # the child's new threads may reuse the IDs
+
+
+at_fork(_block_before_fork, _unblock_after_fork, _reset_in_child)
