@@ -1,0 +1,99 @@
+"""After SIGTERM, the `run()` of an asyncio leader or periodic job can clean up although it is cancelled twice.
+
+The first cancellation comes from `asyncio.run`, and the second from a `TaskGroup`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import pytest
+
+import coord
+from coord._core import foreground
+from tests.support.waiting import PATIENCE
+
+Work = Callable[[coord.aio.Guard], Awaitable[None]]
+Run = Callable[[coord.aio.Client, Work], Coroutine[Any, Any, None]]
+
+
+async def lead(client: coord.aio.Client, work: Work) -> None:
+    await client.election("job").leader_only(work).run()
+
+
+async def repeat(client: coord.aio.Client, work: Work) -> None:
+    await client.every("10ms", name="job", guard="guard").run(work)
+
+
+pytestmark = [pytest.mark.usefixtures("sigterm"), pytest.mark.parametrize("run", [lead, repeat])]
+
+
+def terminate_in_a_task_group(run: Run, clean_up: Work) -> None:
+    """Send SIGTERM to a program whose group cancels `run` only when `clean_up` has begun."""
+    cleaning_up = asyncio.Event()
+
+    async def work(guard: coord.aio.Guard) -> None:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.Event().wait()
+        finally:
+            cleaning_up.set()
+            await clean_up(guard)
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://", timeout=PATIENCE) as client, asyncio.TaskGroup() as tasks:
+            tasks.create_task(run(client, work))
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await cleaning_up.wait()
+
+    with pytest.raises(SystemExit, match="143"):
+        asyncio.run(main())
+
+
+def test_the_last_write_succeeds(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", PATIENCE)
+    saved = asyncio.Event()
+
+    async def save(guard: coord.aio.Guard) -> None:
+        await guard.put("progress", "7")
+        saved.set()
+
+    terminate_in_a_task_group(run, save)
+    assert saved.is_set()
+
+
+def test_the_postponed_cancellation_ends_a_cleanup_that_hangs(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", 0.01)
+    finished = asyncio.Event()
+
+    async def hang(_guard: coord.aio.Guard) -> None:
+        await asyncio.sleep(PATIENCE)
+        finished.set()
+
+    terminate_in_a_task_group(run, hang)
+    assert not finished.is_set()
+
+
+async def test_nothing_is_postponed_without_sigterm(run: Run) -> None:
+    finished = asyncio.Event()
+
+    async def work(guard: coord.aio.Guard) -> None:
+        try:
+            task.cancel()
+            await asyncio.Event().wait()
+        finally:
+            task.cancel()
+            await asyncio.sleep(0)
+            finished.set()
+
+    async with coord.aio.connect("memory://", timeout=PATIENCE) as client:
+        task = asyncio.create_task(run(client, work))
+        await asyncio.wait([task])
+
+    assert task.cancelled()
+    assert not finished.is_set()
