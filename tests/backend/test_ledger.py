@@ -14,14 +14,18 @@ sends.
 from __future__ import annotations
 
 import gc
+import weakref
+from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from coord._backend.ledger import BATCH_LIMIT, DENIED_INTERVAL, Ticket, TicketOwner
-from coord._backend.requests import SERVER_REQUEST_TIMEOUT
-from coord.errors import OutcomeUnknown, PermissionDenied, Unavailable
-from coord.ops import Delete
+from coord._backend.requests import SERVER_REQUEST_TIMEOUT, Request
+from coord._core.log_queue import log_queue
+from coord.errors import OutcomeUnknown, PermissionDenied, SpaceExceeded, Unavailable
+from coord.ops import Delete, Put, Txn
 from tests.backend.keeper_driver import DONE, Commit, ManualDriver, Renew, Revoke
 
 
@@ -552,3 +556,91 @@ def test_a_forbidden_deletion_is_repeated_rarely() -> None:
 
     assert not deletions_during(driver, seconds=DENIED_INTERVAL - 1)
     assert deletions_during(driver, seconds=2)
+
+
+# --- pins
+
+OUTCOME = Txn(then=(Put(b"outcome"),))
+
+
+def pinned_ticket(driver: ManualDriver) -> tuple[Ticket, Callable[[], None]]:
+    """Return a ticket that was released while it is pinned, and the function that drops its pin."""
+    ticket = created_ticket(driver)
+    pin = Mock()
+    ticket.pins[weakref.ref(pin)] = None
+    assert not driver.keeper.ledger.release(ticket, driver.clock.now())
+    return ticket, lambda: driver.keeper.ledger.unpin(ticket, weakref.ref(pin))
+
+
+def turn_while_closed(driver: ManualDriver) -> list[Request]:
+    """Poll as the keeper's thread does once the client is closed."""
+    driver.keeper.close_unless_pinned(driver.clock.now() + 1)
+    return driver.poll()
+
+
+def test_a_key_is_deleted_after_its_last_pin() -> None:
+    driver = ManualDriver()
+    ticket, unpin = pinned_ticket(driver)
+    assert not deletions_during(driver, 30)
+
+    unpin()
+    assert deleted_keys(driver.take(Commit)) == [ticket.key]
+
+
+def test_a_closed_client_deletes_its_other_keys_and_revokes_after_the_last_pin() -> None:
+    driver = ManualDriver()
+    _, unpin = pinned_ticket(driver)
+    other = created_ticket(driver, b"other")
+
+    turn_while_closed(driver)
+    assert deleted_keys(driver.take(Commit)) == [other.key]
+    assert not driver.requests
+
+    unpin()
+    assert [type(request) for request in turn_while_closed(driver)] == [Revoke]
+
+
+def test_a_final_value_is_stored_before_the_revocation_that_follows_the_last_pin() -> None:
+    """Otherwise a member that has left would appear to have crashed."""
+    driver = ManualDriver()
+    _, unpin = pinned_ticket(driver)
+    declaration = driver.keeper.declare(b"member", b"", ttl=10)
+    declaration.shutdown_final_value = b"left"
+    driver.answer(driver.take(Commit), DONE)
+
+    turn_while_closed(driver)
+    final_put = driver.take(Commit)
+    unpin()
+    assert not turn_while_closed(driver)
+
+    driver.answer(final_put, DONE)
+    assert [type(request) for request in turn_while_closed(driver)] == [Revoke]
+
+
+def test_an_outcome_is_repeated_after_an_outage_and_logged_if_it_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+    driver = ManualDriver()
+    ticket, unpin = pinned_ticket(driver)
+    ticket.outcome = OUTCOME
+    unpin()
+
+    for error in (Unavailable("no server"), SpaceExceeded("the store is full")):
+        commit = driver.take(Commit)
+        assert commit.txn.then == (OUTCOME,)
+        driver.answer(commit, error=error)
+        driver.clock.advance(1)
+
+    assert driver.take(Commit).txn.then == (Delete(ticket.key),)
+    log_queue.flush()
+    assert "was not stored: the store is full" in caplog.text
+
+
+def test_a_claim_that_is_created_after_its_outcome_is_deleted() -> None:
+    """The outcome compares the claim's create revision, so repeating it would leave the new key in place."""
+    driver = ManualDriver()
+    ticket, unpin = pinned_ticket(driver)
+    ticket.late_until = driver.clock.now() + 5
+    ticket.outcome = OUTCOME
+    unpin()
+    driver.answer(driver.take(Commit), DONE)
+
+    assert deleted_keys(deletions_during(driver, 1)[0]) == [ticket.key]

@@ -41,6 +41,7 @@ RENAMED: Final = {
     "run_async": "run_blocking",
 }
 
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _AWAITED_TYPES: Final = ("Awaitable", "Coroutine", "AsyncGenerator")
 
 HEADER: Final = '''"""The blocking form of `{source}`."""
@@ -105,7 +106,7 @@ def blocking_module(name: str) -> str:
 def edits(module: Source, definition: ast.AST) -> Iterator[Edit]:
     """Find the edits to a definition, other than renames."""
     for node in ast.walk(definition):
-        if isinstance(node, ast.FunctionDef) and "asyncio_only" in map(ast.unparse, node.decorator_list):
+        if isinstance(node, _FUNCTIONS) and "asyncio_only" in map(ast.unparse, node.decorator_list):
             decorator_start, _ = module.span(node.decorator_list[0])
             _, end = module.span(node)
             yield Edit(decorator_start - len("@"), end, "")

@@ -114,6 +114,20 @@ def entering_block(caller: object) -> CallSite:
     return site
 
 
+def is_inside(statements: dict[Statement, int]) -> bool:
+    """Return whether the current call comes from the block that these statements of a `CallSite` have entered."""
+    entries = {(entry.frame_id, entry.code_id): instruction for entry, instruction in statements.items()}
+
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        # A frame at the same instruction is making another explicit call, and may only have reused the ID.
+        entered_at = entries.get((id(frame), id(frame.f_code)))
+        if entered_at is not None and entered_at != frame.f_lasti:
+            return True
+        frame = frame.f_back
+    return False
+
+
 def _matches(blocks: dict[T, CallSite], leaving: CallSite, stack: Any) -> Iterator[T]:
     """Yield the guards that an exit may mean, best match first."""
     newest_first = list(reversed(blocks.items()))

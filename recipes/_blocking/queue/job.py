@@ -42,6 +42,8 @@ class Job(JobBase[ItemT], Guard):
     ) -> None:
         """Fail this attempt: requeue the job at its original position, or mark it as dead if it was the last one.
 
+        If another function is running under the job, this takes effect once that has returned.
+
         Args:
             delay: Seconds to wait before redelivering the job. Defaults to the queue's backoff.
             reason: Why the attempt failed; stored with the job's failures.

@@ -1,0 +1,216 @@
+"""What a release does while a function is running under its guard. `test_endings.py` has the main rule."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import anyio
+import pytest
+
+import coord
+from coord._core.log_queue import log_queue
+from tests.support.waiting import PATIENCE, until
+
+TTL = 60  # longer than any wait of these tests
+
+
+@pytest.fixture
+async def owner(endpoint: str, prefix: bytes, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[coord.aio.Client]:
+    monkeypatch.setattr("coord._client.leases.thread.PINS_SECONDS", 0.02)
+    async with coord.aio.connect(endpoint, namespace=prefix) as client:
+        yield client
+
+
+@pytest.fixture
+async def rival(endpoint: str, prefix: bytes) -> AsyncIterator[coord.aio.Client]:
+    async with coord.aio.connect(endpoint, namespace=prefix) as client:
+        yield client
+
+
+@asynccontextmanager
+async def thread_under(guard: coord.aio.Guard) -> AsyncIterator[None]:
+    """Run a function in the guard's `to_thread` until the block ends."""
+    began = threading.Event()
+    may_return = threading.Event()
+
+    def export() -> None:
+        began.set()
+        may_return.wait()
+
+    call = asyncio.create_task(guard.to_thread(export))
+    try:
+        assert await asyncio.to_thread(began.wait, PATIENCE)
+        yield
+    finally:
+        may_return.set()
+        await call
+
+
+async def test_one_warning_names_the_guard_and_a_function(
+    owner: coord.aio.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coord._backend.ledger.PINS_WARNING_SECONDS", 0)
+    held = await owner.locks("a", "b").acquire()
+
+    async with thread_under(held), thread_under(held):
+        await held.release()
+        await asyncio.to_thread(until, lambda: "its release waits" in caplog.text, "the warning")
+    log_queue.flush()
+
+    (record,) = [record for record in caplog.records if getattr(record, "coord_event", "") == "release_delayed"]
+    assert "lock 'a, b'" in record.getMessage()
+    assert "export()" in record.getMessage()
+
+
+async def test_max_hold_overrides_a_pin(owner: coord.aio.Client, rival: coord.aio.Client) -> None:
+    held = await owner.lock("x", ttl=TTL, max_hold=TTL).acquire()
+    async with thread_under(held):
+        held.extend(0.1)
+        await held.release()
+        assert await rival.lock("x").acquire(timeout=PATIENCE)
+
+
+async def test_detach_is_refused_and_keeps_the_guard(owner: coord.aio.Client) -> None:
+    held = await owner.lock("x").acquire()
+    async with thread_under(held):
+        with pytest.raises(coord.UsageError, match="to_thread"):
+            await held.detach(ttl=5)
+
+    assert await held.to_thread(held.check)
+    assert await held.detach(ttl=5)
+
+
+def test_a_function_that_releases_its_own_guard_hands_over_immediately(client: coord.Client) -> None:
+    lock = client.lock("x")
+    held = lock.acquire()
+    assert held.to_thread(lambda: held.release() and not lock.locked())
+
+
+def test_a_stored_exception_keeps_no_key(client: coord.Client) -> None:
+    with pytest.raises(ValueError, match="invalid literal") as stored, client.lock("x") as held:
+        held.to_thread(int, "x")
+    assert stored.value.__traceback__
+    assert not client.lock("x").locked()
+
+
+async def test_a_cancellation_sets_ended_for_that_call_only(owner: coord.aio.Client) -> None:
+    seen: list[bool] = []
+
+    async with owner.election("x").lead() as leader:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await leader.to_thread(lambda: seen.append(until(leader.ended.is_set, "the call has ended")))
+
+        assert seen == [True]
+        assert not leader.ended
+        assert not await leader.to_thread(leader.ended.is_set)
+
+
+# --- jobs
+
+
+async def test_an_acknowledgement_is_not_delayed(owner: coord.aio.Client) -> None:
+    mail = owner.queue("mail")
+    await mail.put("item")
+    job = await mail.take()
+
+    async with thread_under(job):
+        await job.ack()
+        await mail.join(timeout=PATIENCE)
+
+
+async def test_a_delayed_nack_keeps_its_reason_after_close(owner: coord.aio.Client, rival: coord.aio.Client) -> None:
+    mail = rival.queue("mail")
+    await mail.put("item")
+    job = await owner.queue("mail", ttl=TTL).take()
+
+    async with thread_under(job):
+        await job.nack(reason="malformed", retry=False)
+        await owner.close()
+        assert not await mail.dead()
+
+    await mail.join(timeout=PATIENCE)
+    assert [dead.reason for dead in await mail.dead()] == ["malformed"]
+
+
+async def test_no_call_starts_while_a_nack_is_in_flight(owner: coord.aio.Client) -> None:
+    await owner.queue("mail").put("item")
+    job = await owner.queue("mail").take()
+
+    results = await asyncio.gather(job.nack(), job.to_thread(print), return_exceptions=True)
+    assert isinstance(results[1], coord.NotOwner)
+
+
+async def test_a_cancelled_anyio_scope_does_not_discard_an_outcome(owner: coord.aio.Client) -> None:
+    mail = owner.queue("mail")
+    await mail.put("item")
+
+    with anyio.CancelScope() as scope:
+        async with mail.take():
+            scope.cancel()
+
+    assert not scope.cancelled_caught, "the acknowledgement was interrupted"
+    await mail.join(timeout=PATIENCE)
+
+
+# --- closing
+
+
+async def test_a_closed_client_keeps_only_pinned_keys(owner: coord.aio.Client, other: coord.Client) -> None:
+    def kept() -> list[str]:
+        locks = [name for name in ("pinned", "same lease", "other lease") if other.lock(name).locked()]
+        return locks + [instance.address for instance in other.instances("orders")]
+
+    await owner.register("orders", "127.0.0.1:1", ttl=TTL).open()
+    await owner.lock("same lease", ttl=TTL).acquire()
+    await owner.lock("other lease", ttl=2 * TTL).acquire()
+    held = await owner.lock("pinned", ttl=TTL).acquire()
+    keeper_thread = owner._unchecked_backend._keeper
+
+    async with thread_under(held):
+        await owner.close()
+        await asyncio.to_thread(until, lambda: kept() == ["pinned"], "the other keys are deleted")
+    await asyncio.to_thread(until, lambda: not kept() and not keeper_thread.running, "nothing is left")
+
+
+async def test_close_waits_for_a_function_that_returns_promptly(
+    owner: coord.aio.Client, rival: coord.aio.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coord._client.leases.thread.PINS_SECONDS", PATIENCE)
+    held = await owner.lock("x", ttl=TTL).acquire()
+    call = asyncio.create_task(held.to_thread(until, held.ended.is_set, "the guard has ended"))
+    await asyncio.sleep(0)
+
+    await owner.close()
+    assert not await rival.lock("x").locked()
+    await asyncio.gather(call, return_exceptions=True)  # it is refused if it had not started
+
+
+async def test_a_concurrent_close_lets_a_leader_clean_up(owner: coord.aio.Client, rival: coord.aio.Client) -> None:
+    began = asyncio.Event()
+
+    async def lead(leader: coord.aio.Leadership) -> None:
+        try:
+            began.set()
+            await asyncio.Event().wait()
+        finally:
+            await leader.put("progress", "first")
+            await leader.put("progress", "last")
+
+    owner.election("x").leader_only(lead).start()
+    await began.wait()
+    await asyncio.gather(owner.close(), owner.close())
+    assert [item.value for item in (await rival.range("progress")).items] == [b"last"]
+
+
+async def test_closing_an_embedded_server_drops_the_pins(tmp_path: Path) -> None:
+    client = coord.aio.connect(f"embedded://{tmp_path}")
+    async with thread_under(await client.lock("x", ttl=TTL).acquire()):
+        await client.close()
+
+    async with coord.aio.connect(f"embedded://{tmp_path}") as reopened:
+        assert not await reopened.lock("x").locked()
