@@ -23,6 +23,7 @@ class _Side(LockBase[Guard]):
     """One side of a read/write lock. Its contenders are those of both sides."""
 
     _guard = Guard
+    _nesting_advice = "leave that block first, or use a single write() block for both steps"
 
     def _scopes(self) -> Collection[bytes]:
         return (both_of(self._key),)
@@ -51,8 +52,8 @@ class WriteLock(_Side):
 class RWLock(Checked):
     """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
-    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant: a reader that requests
-    the write lock deadlocks, and so does one that requests the read lock again while a writer is waiting.
+    `read()` and `write()` return locks with the interface of `lock`. They are not reentrant: waiting for one inside
+    the other's block raises `UsageError`, and a nested `read()` deadlocks if a writer is waiting.
 
     Args:
         name: The name of the lock.

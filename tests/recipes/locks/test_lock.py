@@ -28,7 +28,7 @@ import pytest
 
 import coord
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, Unavailable
+from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, Unavailable, UsageError
 from coord.ops import Get, Put, Txn
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rlock import RLock
@@ -130,8 +130,13 @@ def test_it_is_not_reentrant() -> None:
     lock = Lock(Sandbox().client(), "stock")
     with lock:
         assert lock.acquire(blocking=False) is False
-        with pytest.raises(Stuck):  # the backend's error for a call that would wait forever
+        with pytest.raises(UsageError, match="an enclosing block"):
             lock.acquire()
+
+    # Outside of a block, other code may release the guard.
+    lock.acquire()
+    with pytest.raises(Stuck):  # the backend's error for a call that would wait forever
+        lock.acquire()
 
 
 def test_release_twice_raises() -> None:
