@@ -29,6 +29,7 @@ from tests.simulation.recipes.scenarios import (
     once,
     overload,
     partitioner,
+    pins,
     progress,
     queue,
     queue_outcomes,
@@ -61,6 +62,7 @@ SAMPLED: dict[str, tuple[Build, int, int, int]] = {
     "once": (once.build, 500, 450, 50),
     "overload": (overload.build, 40, 1000, 1000),
     "partitioner": (partitioner.build, 500, 1000, 25),
+    "pins": (pins.build, 400, 800, 25),
     "progress": (progress.build, 500, 500, 0),
     "queue": (queue.build, 300, 750, 0),
     "queue_outcomes": (queue_outcomes.build, 100, 600, 0),
@@ -109,6 +111,7 @@ SWEPT: dict[type[Any], dict[str, object]] = {
     },
     once.OnceScenario: {"default": once.Shape(programs=(1, 1), hold=0.0)},
     partitioner.PartitionerScenario: {"default": partitioner.Shape(comes=(0.0, 1.0), shards=2, finish=0.5, lasts=3.0)},
+    pins.PinnedLockScenario: {"default": lock.Shape(programs=(1, 1), hold=0.0)},
     progress.ProgressScenario: {
         "one worker": progress.Shape(workers=(1,), reports=1),
         "begun twice": progress.Shape(workers=(1,), reports=0, turns=2),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants import admission, barriers, election, limits, lock, queue, queue_outcomes
+from tests.simulation.recipes.mutants import admission, barriers, election, limits, lock, pins, queue, queue_outcomes
 
 pytestmark = pytest.mark.parametrize(
     "mutant",
@@ -20,6 +20,7 @@ pytestmark = pytest.mark.parametrize(
         *limits.MUTANTS,
         *barriers.MUTANTS,
         *admission.MUTANTS,
+        *pins.MUTANTS,
     ],
     ids=lambda mutant: mutant.name,
 )

@@ -87,6 +87,7 @@ SCENARIOS: Final = (
     "handover",
     "overload",
     "admission",
+    "pins",
 )
 """Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``."""
 
