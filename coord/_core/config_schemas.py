@@ -33,10 +33,18 @@ class _Published(NamedTuple):
 
 
 class SchemaIndex:
-    """The schemas that have been seen. They are kept after their processes end, so a secret stays marked."""
+    """The schemas that have been seen. They are kept after their processes end, so a secret stays marked.
 
-    def __init__(self) -> None:
+    Args:
+        limit: How many schemas to keep, or None for all. The oldest are forgotten first.
+    """
+
+    def __init__(self, limit: int | None = _MAX_SCHEMAS) -> None:
+        self._limit = limit
         self._schemas: dict[bytes, _Published] = {}
+
+    def __contains__(self, schema_key: bytes) -> bool:
+        return schema_key in self._schemas
 
     def add(self, item: KeyValue) -> None:
         """Record a key if it is a schema."""
@@ -46,7 +54,7 @@ class SchemaIndex:
         with suppress(*_MALFORMED):
             schema = json.loads(item.value)
             self._schemas[item.key] = _Published(_prefix_in(item.key, SCHEMAS), schema, _has_secret(schema))
-        if len(self._schemas) > _MAX_SCHEMAS:
+        if self._limit is not None and len(self._schemas) > self._limit:
             del self._schemas[next(iter(self._schemas))]
 
     def knows(self, key: bytes) -> bool:

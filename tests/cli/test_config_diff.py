@@ -14,6 +14,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 
 import coord
+from coord import ops
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import PATIENCE, until
 
@@ -82,6 +83,28 @@ def test_diff_omits_the_old_and_the_new_secret(client: coord.Client, command: Co
     assert command("diff", prefix, str(first.revision)).out == f"-{field} (secret)\n+{field} (secret)\n"
 
 
+def test_a_secret_among_many_schemas(client: coord.Client, dry_run: Command) -> None:
+    for batch in range(10):
+        schemas = [ops.put(f"coord/config-schemas/other/{batch}-{number}", "{}") for number in range(100)]
+        client.txn().then(*schemas).commit()
+
+    assert "+token (secret)" in dry_run().out
+
+
+def test_values_are_hidden_while_a_running_process_lacks_its_schema(client: coord.Client, command: Command) -> None:
+    """A schema disappears with the process that published it, and the others need a moment to replace it."""
+    (report,) = client.range("coord/config-status/", prefix=True).items
+    client.put("coord/config-status/%2Fshop%2F/survivor", report.value)
+
+    config = client.config("/shop/")
+    first = config.update_stored({"token": "a"})
+    config.update_stored({"token": "b"})
+
+    result = command("diff", "/shop/", str(first.revision))
+    assert result.out == "-token (hidden)\n+token (hidden)\n"
+    assert "--show-values prints them, including any secrets" in result.err
+
+
 def test_a_user_who_may_not_read_all_schemas(client: coord.Client, dry_run: Command) -> None:
     """The user "app" may read the schemas of /app/, and "deploy" may read none."""
     for user in ("root", "app", "deploy"):
@@ -97,7 +120,8 @@ def test_a_user_who_may_not_read_all_schemas(client: coord.Client, dry_run: Comm
         client.put(schema.key, schema.value)
     client.auth.enable()
 
-    assert dry_run("--user", "app:word").out == "+former (hidden)\n+level=debug\n+token (secret)\n"
+    # A configuration with an overlapping prefix could declare "level" secret.
+    assert dry_run("--user", "app:word").out == "+former (hidden)\n+level (hidden)\n+token (secret)\n"
     assert dry_run("--user", "app:word", "--show-values").out == "+former=a\n+level=debug\n+token (secret)\n"
 
     result = dry_run("--user", "deploy:word")

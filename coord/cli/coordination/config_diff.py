@@ -10,9 +10,10 @@ from typing import Any, Literal, cast
 import coord
 from coord._core.config_schemas import SCHEMAS, SchemaIndex
 from coord.cli import output
+from coord.cli.coordination import config_status
 from coord.errors import PermissionDenied
 from coord.recipes.config.history import ConfigDifference
-from coord.recipes.config.reports import schemas_of
+from coord.recipes.config.reports import schema_key, schemas_of
 
 Withheld = Literal["secret", "hidden"]
 """Why a value is not printed: a running process declares it secret, or it could be secret."""
@@ -51,34 +52,43 @@ class _Secrets:
     def __init__(self, config: coord.Config) -> None:
         self._client = cast(coord.Client, config._client)
         self._prefix = config._keys.prefix
-        self._schemas = SchemaIndex()
-        self._has_all_schemas = True
+        self._schemas = SchemaIndex(limit=None)
+        self._why_incomplete = ""
 
         # Prefixes can overlap, so another configuration may declare one of these fields secret.
         try:
             self._read(SCHEMAS)
         except PermissionDenied:
-            self._has_all_schemas = False
+            self._why_incomplete = f"this user may not read all of {SCHEMAS.decode()}, which says what is secret"
             with suppress(PermissionDenied):
                 self._read(schemas_of(self._prefix))
+        else:
+            if self._lacks_a_schema(config):
+                self._why_incomplete = "a running process has not yet published which fields are secret"
 
     def withheld(self, field: str, *, show_values: bool) -> Withheld | None:
         """Return why the values of a field must not be printed, or None if they may be."""
         key = self._prefix + field.encode("utf-8", "surrogateescape")
-        if self._schemas.knows(key):
-            return "secret" if self._schemas.is_secret(key) else None
+        is_secret = self._schemas.is_secret(key)
+        if is_secret and self._schemas.knows(key):
+            return "secret"
 
-        could_be_secret = self._schemas.is_secret(key) or not self._has_all_schemas
+        could_be_secret = is_secret or bool(self._why_incomplete)
         return "hidden" if could_be_secret and not show_values else None
 
     def why_hidden(self) -> str:
         """Return the reason for hidden values, and how to see them."""
-        if self._has_all_schemas:
-            return "no running process knows their fields, which could be secret; --show-values prints them"
-        return (
-            f"this user may not read all of {SCHEMAS.decode()}, which says what is secret;"
-            " --show-values prints them, including any secrets"
-        )
+        if self._why_incomplete:
+            return f"{self._why_incomplete}; --show-values prints them, including any secrets"
+        return "no running process knows their fields, which could be secret; --show-values prints them"
+
+    def _lacks_a_schema(self, config: coord.Config) -> bool:
+        """Return whether a running process's schema is missing, as it briefly is after its publisher has exited."""
+        try:
+            reports = config_status.read_reports(config)
+        except PermissionDenied:
+            return False
+        return any(schema_key(self._prefix, report.schema) not in self._schemas for report in reports.values())
 
     def _read(self, prefix: bytes) -> None:
         for item in self._client.range(prefix, prefix=True).items:
