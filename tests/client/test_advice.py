@@ -47,7 +47,7 @@ def test_a_broken_barrier_names_the_reset_that_every_party_may_call(coord_client
 def test_require_names_a_sufficient_ttl(api: Api, coord_client: coord.Client, needed: float, ttl: int) -> None:
     with api.connect(coord_client.endpoints) as client:
         too_short = api.run(client.lock("stock").acquire())
-        with pytest.raises(coord.UsageError, match=f"ttl={ttl},"):
+        with pytest.raises(coord.UsageError, match=f"pass ttl={ttl} to "):
             too_short.require(needed)
 
         sufficient = api.run(client.lock("prices", ttl=ttl).acquire())
@@ -55,11 +55,12 @@ def test_require_names_a_sufficient_ttl(api: Api, coord_client: coord.Client, ne
 
 
 def test_a_wildcard_address_is_refused(api: Api, coord_client: coord.Client) -> None:
-    wildcards = ("0.0.0.0:8080", "0.0.0.0", ":8080", "[::]:8080", "http://0.0.0.0:8080/api", "http://[::]/api")
+    wildcards = ("0.0.0.0:8080", "0.0.0.0", ":8080", "[::]:8080")
+    urls = ("http://0.0.0.0:8080/api", "http://[::]/api", "grpc+tls://ann:word@0.0.0.0:8080?wait=1")
 
     with api.connect(coord_client.endpoints) as client:
         registration = api.run(client.register("orders", "127.0.0.1:8080").open())
-        for address in wildcards:
+        for address in wildcards + urls:
             with pytest.raises(coord.UsageError, match="this host's name"):
                 client.register("orders", address)
             with pytest.raises(coord.UsageError, match="this host's name"):
