@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 from coord._core.signals import is_terminating
-from coord._core.subtasks import async_call_in_subtask
+from coord._core.subtasks import async_call_in_subtask, shield_caller_from_anyio
 
 R = TypeVar("R")
 
@@ -27,17 +27,50 @@ def call_in_foreground(function: Callable[[], R]) -> R:
 
 async def async_call_in_foreground(function: Callable[[], Awaitable[R]]) -> R:
     """Call a function, and postpone all but its first cancellation once SIGTERM has arrived."""
-    result: R = await async_call_in_subtask(function, _cancel=_cancel_or_postpone)
+    result: R = await async_call_in_subtask(function, _cancel=_Cancellations().pass_on)
     return result
 
 
-def _cancel_or_postpone(task: asyncio.Task[Any], message: object) -> bool:
-    """Like `Task.cancel`, but give a task that is cleaning up after SIGTERM another `CLEANUP_SECONDS`."""
-    loop = task.get_loop()
+class _Cancellations:
+    """Tells the first cancellation of a subtask from repeated ones.
 
-    # `asyncio.run` cancels both the subtask and its caller. The loop is stopped meanwhile, so these count as one.
-    is_repeated = task.cancelling() > 0 and loop.is_running()
-    if is_repeated and is_terminating():
-        loop.call_later(CLEANUP_SECONDS, task.cancel, message)
-        return True
-    return task.cancel(message)
+    Code that cancels all tasks reaches the subtask several times, through each task that waits for it. Everything that
+    the first canceller does before it yields to the event loop therefore counts as one cancellation.
+    """
+
+    def __init__(self) -> None:
+        self._has_begun = False
+        self._first_canceller: asyncio.Task[Any] | None = None  # None for code outside a task, as in `asyncio.run`
+        self._has_yielded = False
+
+    def pass_on(self, task: asyncio.Task[Any], message: object) -> bool:
+        """Like `Task.cancel`, but give a task that is cleaning up after SIGTERM another `CLEANUP_SECONDS`."""
+        if task.done():
+            return False
+
+        loop = task.get_loop()
+        canceller = asyncio.current_task(loop)
+        if not self._has_begun:
+            self._has_begun = True
+            self._first_canceller = canceller
+            loop.call_soon(self._record_yield)
+
+        is_repeated = self._has_yielded or canceller is not self._first_canceller
+        if is_repeated and is_terminating():
+            _cancel_later(task, message)
+            return True
+        return task.cancel(message)
+
+    def _record_yield(self) -> None:
+        self._has_yielded = True
+
+
+def _cancel_later(task: asyncio.Task[Any], message: object) -> None:
+    """Cancel a subtask after `CLEANUP_SECONDS`. Until then, keep AnyIO from repeating its cancellation."""
+
+    def cancel() -> None:
+        task.cancel(message)
+        shield_caller_from_anyio(task, shield=False)
+
+    shield_caller_from_anyio(task, shield=True)
+    task.get_loop().call_later(CLEANUP_SECONDS, cancel)

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+import anyio
 import pytest
 
 import coord
@@ -97,3 +98,63 @@ async def test_nothing_is_postponed_without_sigterm(run: Run) -> None:
 
     assert task.cancelled()
     assert not finished.is_set()
+
+
+def test_cancelling_all_tasks_counts_as_one_cancellation(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program that manages its own event loop often does this from a coroutine."""
+    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", 0)
+    finished = asyncio.Event()
+
+    async def work(guard: coord.aio.Guard) -> None:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.01)
+            finished.set()
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://", timeout=PATIENCE) as client:
+            await asyncio.gather(run(client, work))
+
+    async def cancel_all() -> None:
+        tasks = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    with asyncio.Runner() as runner:
+        with pytest.raises(SystemExit, match="143"):
+            runner.run(main())
+        runner.run(cancel_all())
+
+    assert finished.is_set()
+
+
+def test_anyio_does_not_keep_cancelling_during_the_cleanup(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", PATIENCE)
+    cancellations: list[int] = []
+
+    async def serve(client: coord.aio.Client) -> None:
+        caller = asyncio.current_task()
+        assert caller is not None
+
+        async def work(guard: coord.aio.Guard) -> None:
+            try:
+                signal.raise_signal(signal.SIGTERM)
+                await asyncio.Event().wait()
+            finally:
+                for _ in range(100):
+                    await asyncio.sleep(0)
+                cancellations.append(caller.cancelling())
+
+        await run(client, work)
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://", timeout=PATIENCE) as client, anyio.create_task_group() as tasks:
+            tasks.start_soon(serve, client)
+
+    with pytest.raises(SystemExit, match="143"):
+        asyncio.run(main())
+
+    assert cancellations[0] < 10
