@@ -600,6 +600,22 @@ def test_a_closed_client_deletes_its_other_keys_and_revokes_after_the_last_pin()
     assert [type(request) for request in turn_while_closed(driver)] == [Revoke]
 
 
+def test_the_revocation_after_the_last_pin_is_repeated_until_the_lease_expires() -> None:
+    driver = ManualDriver()
+    _, unpin = pinned_ticket(driver)
+    turn_while_closed(driver)
+    unpin()
+    turn_while_closed(driver)
+    driver.answer(driver.take(Revoke), error=Unavailable("no leader"))
+
+    driver.clock.advance(3)
+    assert not driver.keeper.closed
+    assert [type(request) for request in turn_while_closed(driver)] == [Revoke]
+
+    driver.clock.advance(10)
+    assert driver.keeper.closed
+
+
 def test_a_final_value_is_stored_before_the_revocation_that_follows_the_last_pin() -> None:
     """Otherwise a member that has left would appear to have crashed."""
     driver = ManualDriver()
