@@ -97,6 +97,23 @@ def test_a_stored_exception_keeps_no_key(client: coord.Client) -> None:
     assert not client.lock("x").locked()
 
 
+async def test_a_call_that_never_starts_keeps_no_key(owner: coord.aio.Client) -> None:
+    async with owner.lock("x") as held:
+        await asyncio.get_running_loop().shutdown_default_executor()
+        with pytest.raises(RuntimeError, match="shutdown") as stored:
+            await held.to_thread(print)
+    assert stored.value.__traceback__
+    assert not await owner.lock("x").locked()
+
+
+def test_no_call_starts_once_an_exit_has_dropped_the_pins(client: coord.Client) -> None:
+    """The guard learns of that only a moment later, from the keeper."""
+    with client.lock("x") as held:
+        client._unchecked_backend.unpin_all()
+        with pytest.raises(coord.ClosedError):
+            held.to_thread(print)
+
+
 async def test_a_cancellation_sets_ended_for_that_call_only(owner: coord.aio.Client) -> None:
     seen: list[bool] = []
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import coord
+from tests.support.caller_limits import callers_limited_to
 from tests.support.waiting import in_thread, until
 
 RECIPES: dict[str, Callable[[Any], Any]] = {
@@ -67,6 +68,17 @@ async def test_a_nested_asyncio_lock_is_refused(endpoint: str, prefix: bytes, ou
             with pytest.raises(coord.UsageError, match="an enclosing block"):
                 await RECIPES[inner](client).acquire()
         assert not await RECIPES[inner](client).contenders()
+
+
+@pytest.mark.parametrize("inner", ["named rlock", "locks"])
+def test_a_nested_lock_is_refused_behind_a_call_that_waits_for_the_block(client: coord.Client, inner: str) -> None:
+    """That call holds the owner's gate, or the first of the locks, so the nested one never reaches the last queue."""
+    with client.lock("x"):
+        join = in_thread(lambda: enter(RECIPES[inner](client)))
+        until(lambda: len(client.lock("x").contenders()) == 2, "the other call waits")
+        with pytest.raises(coord.UsageError, match="an enclosing block"):
+            enter(RECIPES[inner](client))
+    join()
 
 
 def test_a_decorated_function_that_calls_itself_is_refused(client: coord.Client) -> None:
@@ -144,6 +156,21 @@ def test_a_function_cannot_wait_for_the_key_that_it_pins(
     with RECIPES[outer](client) as guard, pytest.raises(coord.UsageError, match=r"acquire_again\(\) returns"):
         guard.to_thread(acquire_again, guard)
     enter(RECIPES[inner](other))
+
+
+def test_a_function_is_refused_behind_a_crowd(client: coord.Client) -> None:
+    lock = client.lock("x")
+
+    def acquire_again(guard: coord.Guard) -> None:
+        in_thread(guard.release)()
+        enter(lock)
+
+    with callers_limited_to(1), lock as guard:
+        join = in_thread(lambda: enter(lock))
+        until(lambda: len(lock.contenders()) == 2, "further callers have to wait in memory")
+        with pytest.raises(coord.UsageError, match="would wait forever"):
+            guard.to_thread(acquire_again, guard)
+    join()
 
 
 def test_a_function_can_wait_for_a_further_permit(client: coord.Client, other: coord.Client) -> None:
