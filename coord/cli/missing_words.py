@@ -7,7 +7,7 @@ click would fill such a gap with the next word. ``--author $UNSET --dry-run`` wo
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -15,8 +15,15 @@ _ARGUMENTS_BEFORE_COMMAND: Final = {"lock": ("NAME",), "env": ("PREFIX",), "regi
 """The subcommands that run another program, and their own arguments."""
 
 
-def missing_word(root: click.Command, words: Sequence[str]) -> str | None:
-    """Return an error message if an option lacks its value, or a word is missing before or after ``--``."""
+class Gap(NamedTuple):
+    """A missing word. It is not an error if the command line also has a valid meaning, as ``lock -- NAME cmd`` has."""
+
+    message: str
+    is_error: bool
+
+
+def missing_word(root: click.Command, words: Sequence[str]) -> Gap | None:
+    """Find an option that lacks its value, or a word that is missing before or after ``--``."""
     subcommand = root
     takes_value = {"-h": False, "--help": False, **_options(root)}
     arguments = 0
@@ -29,7 +36,8 @@ def missing_word(root: click.Command, words: Sequence[str]) -> str | None:
         if takes_value.get(word):
             following, _, _ = next(remaining, "--").partition("=")
             if following == "--" or following in takes_value:
-                return f"{word} needs a value; if the value looks like an option, write {word}=VALUE"
+                message = f"{word} needs a value; if the value looks like an option, write {word}=VALUE"
+                return Gap(message, is_error=True)
         elif word.startswith("-") and word != "-":
             continue
         elif isinstance(subcommand, click.Group):
@@ -51,16 +59,17 @@ def _options(command: click.Command) -> dict[str, bool]:
     return {name: not option.is_flag for option in options for name in (*option.opts, *option.secondary_opts)}
 
 
-def _missing_around_separator(subcommand: str, arguments: int, after: Sequence[str]) -> str | None:
+def _missing_around_separator(subcommand: str, arguments: int, after: Sequence[str]) -> Gap | None:
     """Check a command line that has this number of `arguments` before ``--``, and these words `after` it."""
     expected = _ARGUMENTS_BEFORE_COMMAND.get(subcommand)
     if expected is None:
         return None
 
     if not after or not after[0]:
-        return "the command after -- is missing"
+        return Gap("there is no command after --", is_error=False)
 
     # An argument that begins with "-" can only be written after "--".
     if arguments < len(expected) and not after[0].startswith("-"):
-        return f"coord {subcommand} needs {' and '.join(expected)} before --"
+        message = f"expected {' and '.join(expected)} before --; using {after[0]!r} as {expected[arguments]}"
+        return Gap(message, is_error=False)
     return None

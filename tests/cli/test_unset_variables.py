@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterator
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import coord
 from coord.cli.main import app
 from coord.cli.missing_words import missing_word
+from coord.cli.options import Options
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import PATIENCE
 
@@ -44,13 +47,6 @@ def run(store: coord.Client, capsys: pytest.CaptureFixture[str]) -> Run:
         ("env /app/ --namespace --restart -- true", "--namespace needs a value"),
         ("register orders a:1 --zone -- true", "--zone needs a value"),
         ("config apply /app/ app.json --author --dry-run", "--author needs a value"),
-        ("lock -- nice true", "needs NAME before --"),
-        ("env -- nice true", "needs PREFIX before --"),
-        ("register orders -- nice true", "needs SERVICE and ADDRESS before --"),
-        ("lock job --", "the command after -- is missing"),
-        ("lock job -- ''", "the command after -- is missing"),
-        ("register orders a:1 --check-cmd '' -- true", "--check-cmd: it is empty"),
-        ("render template target --reload ''", "--reload: it is empty"),
     ],
 )
 def test_a_missing_word_is_refused(capsys: pytest.CaptureFixture[str], line: str, error: str) -> None:
@@ -74,6 +70,30 @@ def test_a_missing_word_is_refused(capsys: pytest.CaptureFixture[str], line: str
 )
 def test_a_word_that_only_looks_like_an_option_is_accepted(line: str) -> None:
     assert missing_word(app, shlex.split(line)) is None
+
+
+@pytest.mark.parametrize(
+    ("line", "warning"),
+    [
+        ("lock -- job true", "expected NAME before --"),
+        ("env -- /app/ true", "expected PREFIX before --"),
+        ("register orders -- 127.0.0.1:1 true", "expected SERVICE and ADDRESS before --"),
+        ("lock job --", "there is no command after --"),
+        ("register orders 127.0.0.1:1 --check-cmd '' -- true", "--check-cmd is empty"),
+        ("render template target --reload ''", "--reload is empty"),
+    ],
+)
+def test_a_gap_that_may_be_intended_only_gives_a_warning(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, line: str, warning: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("template").touch()
+
+    with patch.object(Options, "connect", side_effect=OSError("stopped here")) as connect:
+        result = run_cli(capsys, *shlex.split(line))
+
+    assert connect.called
+    assert f"warning: {warning}" in result.err
 
 
 @pytest.mark.parametrize(("keys", "count"), [("'' --prefix", 3), ("'' --from-key", 3), ("a z", 2)])
