@@ -5,6 +5,7 @@
 
 import re
 from collections.abc import Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -53,6 +54,16 @@ def test_a_denied_status_is_no_outage(store, monkeypatch):
         store.put("coord/services/orders/a", '{"address":"a:1"}', lease=lease)
         store.lease.revoke(lease)
         until(lambda: "last instance lost" in loaded(browser, "services"), "the loss is reported")
+
+
+def test_a_member_that_denies_its_status_responds_during_an_outage(store, monkeypatch):
+    monkeypatch.setattr(coord.aio.Client, "status", AsyncMock(side_effect=PermissionDenied("denied")))
+    monkeypatch.setattr("coord.console.account.SAMPLE_INTERVAL", 0.1)
+
+    with mounted(store) as browser:
+        loaded(browser, "cluster")
+        monkeypatch.setattr(coord.aio.Client, "range", AsyncMock(side_effect=Unavailable("no leader")))
+        until(lambda: "Servers respond, but reads fail" in browser.get("cluster").text, "the outage is shown")
 
 
 @pytest.mark.parametrize("shown", [False, True])
