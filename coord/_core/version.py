@@ -1,3 +1,3 @@
 """The version of coord."""
 
-__version__ = "1.9.2"
+__version__ = "1.10.0"
