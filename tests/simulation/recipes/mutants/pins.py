@@ -37,12 +37,12 @@ def release_forgotten(stack: contextlib.ExitStack) -> None:
 
 @MUTANTS.enter("unconditional outcome", "a repeated outcome is applied again", "stored twice", build_job)
 def unconditional_outcome(stack: contextlib.ExitStack) -> None:
-    original = Backend.abandon
+    original = Backend.leave_to_keeper
 
-    def abandon(self: Backend, ticket: Ticket, outcome: Txn | None = None) -> None:
+    def leave_to_keeper(self: Backend, ticket: Ticket, outcome: Txn | None = None) -> None:
         original(self, ticket, outcome and outcome._replace(compares=()))
 
-    swap(stack, Backend, "abandon", abandon)
+    swap(stack, Backend, "leave_to_keeper", leave_to_keeper)
 
 
 @MUTANTS.enter("outcome not awaited", "a closed client revokes before it stores an outcome", "never stored", build_job)
