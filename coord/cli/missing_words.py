@@ -65,11 +65,14 @@ def _missing_around_separator(subcommand: str, arguments: int, after: Sequence[s
     if expected is None:
         return None
 
-    if not after or not after[0]:
+    if not after:
         return Gap("there is no command after --", is_error=False)
+    if arguments == len(expected) and not after[0]:
+        return Gap("the command after -- is empty", is_error=True)
 
     # An argument that begins with "-" can only be written after "--".
     if arguments < len(expected) and not after[0].startswith("-"):
-        message = f"expected {' and '.join(expected)} before --; using {after[0]!r} as {expected[arguments]}"
+        # The message omits the word, because an address may contain a password.
+        message = f"expected {' and '.join(expected)} before --; using the next word as {expected[arguments]}"
         return Gap(message, is_error=False)
     return None

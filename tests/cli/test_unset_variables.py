@@ -47,6 +47,7 @@ def run(store: coord.Client, capsys: pytest.CaptureFixture[str]) -> Run:
         ("env /app/ --namespace --restart -- true", "--namespace needs a value"),
         ("register orders a:1 --zone -- true", "--zone needs a value"),
         ("config apply /app/ app.json --author --dry-run", "--author needs a value"),
+        ("lock job -- ''", "the command after -- is empty"),
     ],
 )
 def test_a_missing_word_is_refused(capsys: pytest.CaptureFixture[str], line: str, error: str) -> None:
@@ -77,7 +78,7 @@ def test_a_word_that_only_looks_like_an_option_is_accepted(line: str) -> None:
     [
         ("lock -- job true", "expected NAME before --"),
         ("env -- /app/ true", "expected PREFIX before --"),
-        ("register orders -- 127.0.0.1:1 true", "expected SERVICE and ADDRESS before --"),
+        ("register db -- postgres://ann:hunter2@127.0.0.1:1 true", "expected SERVICE and ADDRESS before --"),
         ("lock job --", "there is no command after --"),
         ("register orders 127.0.0.1:1 --check-cmd '' -- true", "--check-cmd is empty"),
         ("render template target --reload ''", "--reload is empty"),
@@ -94,6 +95,7 @@ def test_a_gap_that_may_be_intended_only_gives_a_warning(
 
     assert connect.called
     assert f"warning: {warning}" in result.err
+    assert "hunter2" not in result.err
 
 
 @pytest.mark.parametrize(("keys", "count"), [("'' --prefix", 3), ("'' --from-key", 3), ("a z", 2)])
