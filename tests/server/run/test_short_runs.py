@@ -86,3 +86,16 @@ async def test_a_local_server_has_cleared_its_alarm_when_it_is_ready(tmp_path: P
             await server.member.replica.propose(alarm=alarm)
         finally:
             await server.stop()
+
+
+def test_a_local_server_does_not_wait_for_the_compaction(tmp_path: Path) -> None:
+    """Its clients are already connected, and their reads would time out."""
+    with one_run(tmp_path) as client, pytest.raises(SpaceExceeded):
+        fill(client)
+
+    with (
+        patch.object(CompactionRunner, "finished", side_effect=AssertionError("it waits")),
+        EmbeddedServer(tmp_path, quota_backend_bytes=QUOTA, revoke_on_exit=True) as server,
+        coord.connect(server.url, timeout=PATIENCE) as client,
+    ):
+        assert client.get("state")
