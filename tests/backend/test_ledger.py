@@ -567,7 +567,7 @@ def pinned_ticket(driver: ManualDriver) -> tuple[Ticket, Callable[[], None]]:
     """Return a ticket that was released while it is pinned, and the function that drops its pin."""
     ticket = created_ticket(driver)
     pin = Mock()
-    ticket.pins[weakref.ref(pin)] = None
+    ticket.pins[weakref.ref[Any](pin)] = None
     assert not driver.keeper.ledger.release(ticket, driver.clock.now())
     return ticket, lambda: driver.keeper.ledger.unpin(ticket, weakref.ref(pin))
 
