@@ -70,7 +70,7 @@ async def test_of_tasks_with_the_same_name_only_one_that_waits_for_itself_is_a_d
     async with coord.aio.connect(endpoint, namespace=prefix) as own, asyncio.TaskGroup() as group:
 
         async def hold(first: str, second: str) -> None:
-            async with own.lock(first), own.lock(second):
+            async with own.lock(first), own.lock(second, timeout=600):  # an endless wait would be refused
                 await asyncio.Event().wait()
 
         pairs = [("shop/turns/a", "shop/turns/b"), ("shop/turns/a", "shop/turns/b"), ("shop/twice", "shop/twice")]
@@ -103,7 +103,7 @@ async def test_a_leader_task_that_waits_for_itself_is_a_deadlock(
 
         @own.election("boss").leader_only
         async def campaign_again(_leader: coord.aio.Leadership) -> None:
-            await own.election("boss").campaign()
+            await own.election("boss").campaign(timeout=600)  # an endless wait would be refused
 
         campaign_again.start()
         campaign_again.start()
