@@ -160,6 +160,11 @@ class FaultyCluster(ServerProcess):
         if self._failure is not None:
             raise self._failure
 
+    def wait_for_recovery(self) -> None:
+        """Wait until the fault that was in progress during `peace`, if any, is over."""
+        with self._one_at_a_time:
+            self.wait_ready()
+
     def _inject_faults(self) -> None:
         """Inject random faults while they are enabled, until the cluster closes. `peace` raises this thread's error."""
         kinds = list(FAULTS)
