@@ -181,7 +181,8 @@ class FaultyCluster(ServerProcess):
 
                 # The test may have ended during the pause.
                 if self._faults_enabled.is_set():
-                    self.inject(random.choices(kinds, weights)[0])
+                    # Begin with a kill, because a short run that happens to draw none counts as a failure.
+                    self.inject(random.choices(kinds, weights)[0] if self.injected else "leader killed")
         except BaseException as error:
             self._failure = error
 
