@@ -14,7 +14,9 @@ import anyio
 import pytest
 
 import coord
+from coord._client.background import BLOCK_SECONDS
 from coord._core import foreground
+from coord.types import AsyncBackground
 from tests.support.waiting import PATIENCE
 
 Work = Callable[[coord.aio.Guard], Awaitable[None]]
@@ -28,6 +30,12 @@ async def lead(client: coord.aio.Client, work: Work) -> None:
 async def repeat(client: coord.aio.Client, work: Work) -> None:
     await client.every("10ms", name="job", guard="guard").run(work)
 
+
+STARTS: dict[Run, Callable[[coord.aio.Client, Work], AsyncBackground]] = {
+    lead: lambda client, work: client.election("job").leader_only(work).start(),
+    repeat: lambda client, work: client.every("10ms", name="job", guard="guard").start(work),
+}
+"""The same work in the background."""
 
 pytestmark = [pytest.mark.usefixtures("sigterm"), pytest.mark.parametrize("run", [lead, repeat])]
 
@@ -56,6 +64,10 @@ def terminate_in_a_task_group(run: Run, clean_up: Work) -> None:
         asyncio.run(main())
 
 
+def test_the_cleanup_has_as_long_as_in_the_block_of_start(run: Run) -> None:
+    assert foreground.CLEANUP_SECONDS == BLOCK_SECONDS
+
+
 def test_the_last_write_succeeds(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(foreground, "CLEANUP_SECONDS", PATIENCE)
     saved = asyncio.Event()
@@ -65,6 +77,24 @@ def test_the_last_write_succeeds(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
         saved.set()
 
     terminate_in_a_task_group(run, save)
+    assert saved.is_set()
+
+
+def test_the_block_of_start_also_waits_beyond_its_warning(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord._client.background.BLOCK_WARNING_SECONDS", 0.01)
+    saved = asyncio.Event()
+
+    async def run_in_a_block(client: coord.aio.Client, work: Work) -> None:
+        coord.exit_on_sigterm()
+        async with STARTS[run](client, work) as handle:
+            await handle.wait()
+
+    async def save(guard: coord.aio.Guard) -> None:
+        await asyncio.sleep(0.1)
+        await guard.put("progress", "7")
+        saved.set()
+
+    terminate_in_a_task_group(run_in_a_block, save)
     assert saved.is_set()
 
 
