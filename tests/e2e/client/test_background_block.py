@@ -31,6 +31,9 @@ background.STOP_SECONDS = 0.05  # the block must wait for longer than stop() doe
 def start(api):
     if kind == "leader":
         return api.election("work").leader_only(work).start()
+    if kind == "callbacks":
+        election = api.election("work")
+        return election.start(on_elected=began.set, on_ended=lambda: clean_up(election.leading))
     if kind == "periodic":
         return api.every(1, name="work", guard="held").start(work)
     return api.queue("work").consume(work).start()
@@ -43,6 +46,9 @@ leaving = threading.Event()
 def work(held):
     began.set()
     (leaving if kind == "worker" else held.ended).wait()
+    clean_up(held)
+
+def clean_up(held):
     time.sleep(CLEANUP_SECONDS)
     held.put("checkpoint")
     with ThreadPoolExecutor() as pool:
@@ -83,9 +89,12 @@ async def work(held):
     try:
         await (leaving if kind == "worker" else asyncio.Event()).wait()
     finally:
-        await asyncio.sleep(CLEANUP_SECONDS)
-        await held.put("checkpoint")
-        await asyncio.to_thread(print, "finished")
+        await clean_up(held)
+
+async def clean_up(held):
+    await asyncio.sleep(CLEANUP_SECONDS)
+    await held.put("checkpoint")
+    await asyncio.to_thread(print, "finished")
 
 async def leave(scope):
     if way == "normal":
@@ -120,7 +129,7 @@ asyncio.run(main())
 PROGRAMS = {"blocking": COMMON + BLOCKING, "asyncio": COMMON + ASYNCIO}
 
 
-@pytest.mark.parametrize("kind", ["leader", "periodic", "worker"])
+@pytest.mark.parametrize("kind", ["leader", "callbacks", "periodic", "worker"])
 @pytest.mark.parametrize(
     ("api", "way", "exit_code"),
     [

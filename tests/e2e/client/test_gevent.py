@@ -53,6 +53,28 @@ client.close()
 print(sorted(turns), seen)
 """
 
+ELECT = """
+import gevent, gevent.event
+
+calls = []
+elected = gevent.event.Event()
+
+def on_elected():
+    calls.append("elected")
+    elected.set()
+
+def on_ended():
+    gevent.sleep(0.05)
+    calls.append("ended")
+
+first, second = (client.election("poller").start(on_elected=on_elected, on_ended=on_ended) for _ in range(2))
+elected.wait()
+with first, second:
+    pass
+client.close()
+print(calls[:2], calls == calls[:2] * (len(calls) // 2))
+"""
+
 PATCHED_FIRST = """
 from gevent import monkey
 monkey.patch_all()
@@ -82,17 +104,11 @@ def shared() -> Iterator[ServerProcess]:
         yield server.start()
 
 
-@pytest.mark.parametrize("begin", [PATCHED_FIRST, PATCHED_IN_A_CHILD], ids=["patched first", "patched in a child"])
-def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin: str) -> None:
-    """Three greenlets take turns with a lock, a fourth waits on a watch, and a session is renewed.
-
-    Each holder waits for 500 ticks of yet another greenlet, so a wait that blocked the thread would make the program
-    time out. It prints who had a turn, and the value that the watch saw.
-    """
+def output_of(begin: str, program: str, server: ServerProcess) -> str:
     limit = "import faulthandler\nfaulthandler.dump_traceback_later(60, exit=True)\n"
 
     done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", begin + limit + USE, shared.endpoint],
+        [sys.executable, "-W", "ignore", "-c", begin + limit + program, server.endpoint],
         cwd=ROOT,
         timeout=90,
         capture_output=True,
@@ -101,7 +117,21 @@ def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin:
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout == "[0, 1, 2] ['x']\n", done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("begin", [PATCHED_FIRST, PATCHED_IN_A_CHILD], ids=["patched first", "patched in a child"])
+def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin: str) -> None:
+    """Three greenlets take turns with a lock, a fourth waits on a watch, and a session is renewed.
+
+    Each holder waits for 500 ticks of yet another greenlet, so a wait that blocked the thread would make the program
+    time out. It prints who had a turn, and the value that the watch saw.
+    """
+    assert output_of(begin, USE, shared) == "[0, 1, 2] ['x']\n"
+
+
+def test_the_callbacks_of_two_candidates_take_turns(shared: ServerProcess) -> None:
+    assert output_of(PATCHED_FIRST, ELECT, shared) == "['elected', 'ended'] True\n"
 
 
 @pytest.mark.parametrize(

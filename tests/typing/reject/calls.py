@@ -8,6 +8,7 @@ client.put("key", "value", timeout=b"5")  # expect: arg-type
 client.lock("stock", timeout=[5])  # expect: arg-type
 client.txn().when(put("a", "1"))  # expect: arg-type
 client.txn().then(value("a") == "1")  # expect: arg-type
+client.election("cron").start(on_elected=len, on_ended=print)  # expect: arg-type
 coord.serving("orders", wieght=2)  # expect: call-arg
 client.lock("stock").acquire(blocking=False).release()  # expect: union-attr
 with client.lock("stock") as held:
