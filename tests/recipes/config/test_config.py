@@ -21,7 +21,7 @@ import pytest
 
 import coord
 from coord._core.coroutines import run_blocking
-from coord.errors import CallTimeout, ConfigInvalid, RequestRefused, Unavailable, UsageError
+from coord.errors import CallTimeout, ClosedError, ConfigInvalid, RequestRefused, Unavailable, UsageError
 from coord.recipes.config.state import ConfigChange, PendingChange
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
 from tests.support.direct_backend import Sandbox as Server
@@ -144,6 +144,9 @@ def test_reading_requires_an_open_configuration(client: Client) -> None:
 
     with closed, pytest.raises(UsageError, match="no field 'nothing'"):
         closed.origin("nothing")
+
+    with pytest.raises(ClosedError, match=r"closed; if its 'with' block has ended too early, use open\(\)"):
+        closed.origin("level")
 
 
 def test_a_lost_permission_is_an_error_and_the_last_state_stays(server: Server, client: Client) -> None:

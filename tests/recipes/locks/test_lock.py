@@ -183,7 +183,7 @@ def test_a_lock_stays_held_if_the_result_of_acquire_is_discarded() -> None:
     with pytest.raises(NotOwner, match="held by this process through a different object"):
         # Another object cannot release it, and the error says why.
         Lock(client, "stock").release()
-    with pytest.raises(NotOwner, match="not held by this caller"):
+    with pytest.raises(NotOwner, match=r"not held by this caller; did acquire\(\) return False"):
         Lock(client, "never acquired").release()
 
 
