@@ -1,4 +1,4 @@
-"""Web servers whose configuration changes during a slow first call of `on_change`.
+"""Web servers whose configuration changes during a slow first call of `on_change`, or arrives only after an outage.
 
 The first call lasts until the test creates the file "proceed". Each worker keeps writing the level that it has applied
 to a file of its own. No worker reads `current`, which would subscribe it even without `after_fork`.
@@ -6,6 +6,7 @@ to a file of its own. No worker reads `current`, which would subscribe it even w
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -93,13 +94,15 @@ GUNICORN = "gunicorn --preload --workers=2 --bind=127.0.0.1:0 --chdir={0} --conf
 UVICORN = "uvicorn --workers=2 --host=127.0.0.1 --port=0 --app-dir={0} asgi:app"
 
 
+def levels(folder: Path) -> list[str]:
+    """Return the level that each worker has applied."""
+    return [file.read_text() for file in folder.glob("worker-*")]
+
+
 @pytest.mark.parametrize(("command", "first_calls"), [(GUNICORN, 1), (UVICORN, 2)], ids=["gunicorn", "fastapi"])
 def test_every_worker_ends_with_the_newest_value(
     coord_server: FaultyServer, coord_client: coord.Client, tmp_path: Path, command: str, first_calls: int
 ) -> None:
-    def levels() -> list[str]:
-        return [file.read_text() for file in tmp_path.glob("worker-*")]
-
     write(tmp_path, {"level.py": LEVEL, "wsgi.py": WSGI, "hook.py": GUNICORN_HOOK, "asgi.py": ASGI})
     config = coord_client.config("/app/")
     config.update({"level": "old"}, timeout=PATIENCE)
@@ -109,5 +112,20 @@ def test_every_worker_ends_with_the_newest_value(
         config.update({"level": "new"}, timeout=PATIENCE)
         (tmp_path / "proceed").touch()
 
-        until(lambda: levels() == ["new", "new"], "both workers have applied the change")
+        until(lambda: levels(tmp_path) == ["new", "new"], "both workers have applied the change")
         assert len(list(tmp_path.glob("loading-*"))) == first_calls
+
+
+def test_workers_that_are_forked_in_an_outage_start_on_the_defaults(
+    coord_server: FaultyServer, coord_client: coord.Client, tmp_path: Path
+) -> None:
+    wsgi = WSGI.replace("timeout=60", 'defaults={"level": "default"}, defaults_on_timeout=True, timeout=0.2')
+    write(tmp_path, {"level.py": LEVEL, "wsgi.py": wsgi, "hook.py": GUNICORN_HOOK, "proceed": ""})
+    coord_client.config("/app/").update({"level": "stored"}, timeout=PATIENCE)
+
+    with ExitStack() as outage:
+        outage.enter_context(coord_server.partition())
+        with workers(*GUNICORN.format(tmp_path).split(), environment={"COORD_ENDPOINTS": coord_server.url}):
+            until(lambda: levels(tmp_path) == ["default", "default"], "both workers have started", 60)
+            outage.close()
+            until(lambda: levels(tmp_path) == ["stored", "stored"], "both workers have caught up")

@@ -15,3 +15,4 @@ def subscribe() -> None:
     coord.config("/app/", on_change=apply, call_on_open=True).open()
     assert_type(coord.config("/app/").current, dict[str, Any])
     coord.config("/app/", model=dict).close()
+    assert_type(coord.config("/app/", defaults_on_timeout=True).open().stale, bool)
