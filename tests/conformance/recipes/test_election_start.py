@@ -52,6 +52,10 @@ class Candidate:
         assert await self.next_call() == "elected"
         self.guard = self.election.leading
 
+        # The term continues after `on_elected` has returned.
+        await self.call(self.guard.put, "probe")
+        assert self._calls.empty()
+
     def _callback(self, function: Callable[[], None]) -> Callable[[], object]:
         async def in_thread() -> None:
             try:

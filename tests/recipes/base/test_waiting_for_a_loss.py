@@ -98,8 +98,9 @@ async def test_a_waiter_in_another_task_returns_before_the_block_cancels_it(
 
     async with losing(held), asyncio.TaskGroup() as tasks:
         tasks.create_task(watch())
-        expire_soon(held)
-        await asyncio.Event().wait()
+        expire_now(held)
+        held._announce_loss()  # as the keeper does; the waiter, this notice and the block then run in that order
+        await asyncio.sleep(0)
 
     assert "noticed" in steps
 
