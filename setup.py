@@ -1,9 +1,23 @@
-"""What pyproject.toml cannot express, because two top-level folders are installed inside `coord`."""
+"""What pyproject.toml cannot express: two top-level folders inside `coord`, and a description with absolute links."""
 
+import re
+import runpy
 from pathlib import Path
 
 from setuptools import find_packages, setup
 from setuptools.command.editable_wheel import editable_wheel
+
+try:
+    import tomllib
+except ModuleNotFoundError:  # pip runs this file before it checks `requires-python`
+    raise SystemExit("coord needs Python 3.11 or newer") from None
+
+PROJECT = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
+URLS = PROJECT.get("urls", {})
+VERSION = runpy.run_path("coord/_core/version.py")["__version__"]
+
+RELATIVE_LINK = re.compile(r"(?<=\]\()[^):#\s][^):\s]*(?=\))")  # the target in [text](target)
+FROM_A_CLONE = re.compile(r'"\.(\[[\w,]+\])"  # in a clone of the repository')  # also in tools/docs/installation.py
 
 
 class EditableWheel(editable_wheel):
@@ -21,6 +35,31 @@ class EditableWheel(editable_wheel):
         super().finalize_options()
 
 
+def absolute(link: str) -> str:
+    """Return the URL for a link of the README: on the site if it leads into docs/, and otherwise in the repository."""
+    if not link.startswith("docs/"):
+        return f"{URLS['Source'].rstrip('/')}/blob/v{VERSION}/{link}"
+
+    # The site serves guides/lock.md as guides/lock/, and migration/index.md as migration/.
+    path = link.removeprefix("docs/").replace("index.md", "").replace(".md", "/")
+    return f"{URLS['Documentation'].rstrip('/')}/{path}"
+
+
+def description() -> str:
+    """Return the README for a package index, where relative links lead nowhere and readers have no clone."""
+    readme = Path("README.md").read_text(encoding="utf-8")
+    if "Source" not in URLS or "Documentation" not in URLS:
+        return readme
+
+    readme = RELATIVE_LINK.sub(lambda match: absolute(match[0]), readme)
+    return FROM_A_CLONE.sub(rf'"{PROJECT["name"]}\1"', readme)
+
+
 own = find_packages(include=["coord", "coord.*"], exclude=["coord.recipes*", "coord.integrations*"])  # symlinks
 mapped = find_packages(include=["recipes*", "integrations*"])
-setup(packages=[*own, *(f"coord.{name}" for name in mapped)], cmdclass={"editable_wheel": EditableWheel})
+setup(
+    packages=[*own, *(f"coord.{name}" for name in mapped)],
+    long_description=description(),
+    long_description_content_type="text/markdown",
+    cmdclass={"editable_wheel": EditableWheel},
+)

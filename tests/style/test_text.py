@@ -9,9 +9,15 @@ URL_HOST = re.compile(r"https?://([\w.-]+\.[a-z]{2,})\b")
 HOSTS = {"etcd.io", "github.com", "grpc.io", "protobuf.dev", "docs.python.org", "raft.github.io", "www.apache.org"}
 RESERVED_HOSTS = re.compile(r"(^|\.)(example|example\.(com|org|net)|test|invalid|localhost|local|internal|svc)$")
 
+# The project's URLs and its security contact are the owner's choice.
+OWN_HOSTS = {
+    host for name in ("pyproject.toml", "SECURITY.md") for host in URL_HOST.findall((ROOT / name).read_text("utf-8"))
+}
+
 
 def offences(text: str) -> list[str]:
-    hosts = [host for host in URL_HOST.findall(text) if host not in HOSTS and not RESERVED_HOSTS.search(host)]
+    known = HOSTS | OWN_HOSTS
+    hosts = [host for host in URL_HOST.findall(text) if host not in known and not RESERVED_HOSTS.search(host)]
     return [*MACHINE_PATHS.findall(text), *hosts]
 
 

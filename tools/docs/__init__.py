@@ -6,5 +6,6 @@
     api            arranges the public names into the pages of the API reference
     commands       renders the reference of the ``coord`` command
     docstrings     adapts our docstrings to Griffe's parser
+    installation   puts the name of the distribution into the commands that install coord
     mermaid.json   the configuration for rendering diagrams
 """
