@@ -13,6 +13,7 @@
 
     Checks
       timings               the longest sessions and tests of `.ci/run`
+      publication           refuses a release that is not ready to be published
 
     Other platforms
       portability.toml      lint rules against calls that are not portable
