@@ -93,6 +93,14 @@ def test_all_pages_are_in_the_navigation() -> None:
     assert sorted(listed) == sorted(path.relative_to(ROOT / "docs").as_posix() for path in PAGES)
 
 
+def test_generated_pages_say_how_to_see_their_content() -> None:
+    """GitHub shows the source of a page, and with it the comment that the site drops."""
+    for path in PAGES:
+        page = path.read_text(encoding="utf-8")
+        if "render_macros: true" in page:
+            assert re.search(r"^\{# .*`make docs`.* #\}$", page, re.M), path.name
+
+
 def test_indented_and_titled_programs_are_found() -> None:
     """`programs_in` extracts the examples that other tests check. It must find a `python` block inside a tab, and skip
     `py` blocks.
