@@ -99,15 +99,20 @@ def _configure_from_file(path: str, given: Mapping[str, str], environ: Mapping[s
 
     # Whatever starts etcd must start this server. etcd accepts any variable, so only a flag can be an error.
     for name in _OWN_FLAGS:
-        if name in given and not _file_agrees(settings, name, given[name]):
+        if name in given and _loses_protection(settings, name, given[name]):
             raise ConfigError(f"--{name} has no effect with --config-file; move the setting into {path}")
     return config
 
 
-def _file_agrees(settings: Mapping[str, str], name: str, text: str) -> bool:
-    """Return whether the file gives a flag this value, in any spelling, such as 60m for 1h."""
+def _loses_protection(settings: Mapping[str, str], name: str, text: str) -> bool:
+    """Return whether a flag asks for a protection that the file's `settings` do not give it."""
     flag = FLAGS[name]
-    return name in settings and flags.read_value(flag, settings[name]) == flags.read_value(flag, text)
+    wanted = flags.read_value(flag, text)
+    if not wanted:  # templates write "--join=" or "--require-auth=false" for a feature that they do not use
+        return False
+
+    in_effect = flags.read_value(flag, settings.get(name, flag.default))
+    return wanted != in_effect
 
 
 def _versions() -> str:

@@ -434,3 +434,43 @@ def test_a_flag_that_protects_data_must_agree_with_the_file(tmp_path: Path, flag
 
     with pytest.raises(ConfigError, match="has no effect with --config-file"):
         configure([f"--config-file={path}", f"--{flag}"], {})
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [
+        "backup-dir=",
+        "backup-interval=1h",
+        "backup-interval=60m",
+        "backup-keep=24",
+        "client-cert-allowed-cn=",
+        "join=",
+        "require-auth=false",
+        "require-auth=False",
+        "require-auth=0",
+    ],
+)
+def test_a_flag_may_repeat_its_default_beside_a_file(tmp_path: Path, flag: str) -> None:
+    path = tmp_path / "server.yaml"
+    path.write_text("name: a")
+    name, _, _ = flag.partition("=")
+
+    config = configure([f"--{flag}"], {"ETCD_CONFIG_FILE": str(path)})
+
+    assert f"ignoring --{name}, because all settings come from {path}" in config.warnings
+
+
+def test_an_empty_flag_leaves_the_protection_of_a_file_on(tmp_path: Path) -> None:
+    path = tmp_path / "server.yaml"
+    path.write_text("backup-dir: a")
+
+    assert configure([f"--config-file={path}", "--backup-dir="], {}).backup_dir == "a"
+
+
+def test_a_default_number_of_backups_must_not_contradict_the_file(tmp_path: Path) -> None:
+    """The operator would count on 24 backups, and have three."""
+    path = tmp_path / "server.yaml"
+    path.write_text("{backup-dir: a, backup-keep: 3}")
+
+    with pytest.raises(ConfigError, match="--backup-keep has no effect"):
+        configure([f"--config-file={path}", "--backup-keep=24"], {})
