@@ -13,8 +13,8 @@ from unittest.mock import patch
 import pytest
 
 import coord
+from coord.cli.command_line import CommandLine
 from coord.cli.main import app
-from coord.cli.missing_words import missing_word
 from coord.cli.options import Options
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import PATIENCE
@@ -70,7 +70,7 @@ def test_a_missing_word_is_refused(capsys: pytest.CaptureFixture[str], line: str
     ],
 )
 def test_a_word_that_only_looks_like_an_option_is_accepted(line: str) -> None:
-    assert missing_word(app, shlex.split(line)) is None
+    assert CommandLine(app, shlex.split(line)).gap is None
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def grpc_proxy(context: click.Context) -> None:
 
 
 def _run_proxy(command: Command, context: click.Context) -> None:
-    """Run a proxy with its flags, including those that `coord.cli.main.reorder` treated as global options.
+    """Run a proxy with its flags, including those that `CommandLine` treated as global options.
 
     Options from the environment are not passed on, because COORD_ENDPOINTS often names the proxy itself.
     """
