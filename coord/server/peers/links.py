@@ -71,24 +71,22 @@ class Peers:
         self._peers: dict[int, Peer] = {}
         self._stopping: set[asyncio.Task[None]] = set()
 
-    def keep_connections(self, members: Mapping[int, Sequence[str]]) -> None:
-        """Let connected members that have moved keep their connections, and dial the new URLs once those break.
+    def set_members(self, members: Mapping[int, Sequence[str]], *, keep_connections: bool = False) -> None:
+        """Connect to exactly these members at these URLs, skipping the local member.
 
-        A member is restarted only after its URLs were changed. Until then, it listens at the old ones. Call this
-        before `set_members`, which would disconnect from it.
+        With `keep_connections`, a connected member that has moved is dialed at its new URLs only once its connections
+        break. A member is restarted only after its URLs were changed, and listens at the old ones until then.
         """
-        for member, peer in self._peers.items():
-            if members.get(member) and peer.connected():
-                peer.move(members[member])
-
-    def set_members(self, members: Mapping[int, Sequence[str]]) -> None:
-        """Connect to exactly these members at these URLs, skipping the local member."""
         wanted = {}
         for member, urls in members.items():
             if urls and member != self._identity.member_id:
                 wanted[member] = tuple(urls)
 
-        # Disconnect from members that have left or moved.
+        for member, peer in self._peers.items():
+            if keep_connections and member in wanted and peer.connected():
+                peer.move(wanted[member])
+
+        # Disconnect from members that have left, or whose URLs still differ.
         outdated = [member for member, peer in self._peers.items() if wanted.get(member) != peer.urls]
         for member in outdated:
             task = asyncio.ensure_future(self._peers.pop(member).stop())

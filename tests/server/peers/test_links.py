@@ -118,6 +118,19 @@ async def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pyte
         await peers.stop()
 
 
+async def test_a_moved_member_is_dialed_at_once_unless_its_connections_are_kept() -> None:
+    peers = Peers(MemberIdentity(cluster_id=1, member_id=2), Dialer(Certificates(Security())), IGNORED_EVENTS)
+    async with listener() as old, listener() as new:
+        peers.set_members({3: [old.url]})
+        await until(lambda: peers.connected(3))
+
+        peers.set_members({3: [new.url]})
+        assert not peers.connected(3)
+        await until(lambda: new.calls)
+
+        await peers.stop()
+
+
 async def test_calls_follow_a_moved_member_once_its_connection_breaks() -> None:
     dialer = Dialer(Certificates(Security()))
     peers = Peers(MemberIdentity(cluster_id=1, member_id=2), dialer, IGNORED_EVENTS)
@@ -127,8 +140,7 @@ async def test_calls_follow_a_moved_member_once_its_connection_breaks() -> None:
         peer = peers._peers[3]
         old_channel = peer.channel(peer.urgent)
 
-        peers.keep_connections({3: [new.url]})
-        peers.set_members({3: [new.url]})
+        peers.set_members({3: [new.url]}, keep_connections=True)
         assert peer.channel(peer.urgent) is old_channel
 
         assert peer.urgent._transport is not None
