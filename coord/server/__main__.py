@@ -105,14 +105,14 @@ def _configure_from_file(path: str, given: Mapping[str, str], environ: Mapping[s
 
 
 def _loses_protection(settings: Mapping[str, str], name: str, text: str) -> bool:
-    """Return whether a flag asks for a protection that the file's `settings` do not give it."""
+    """Return whether a flag asks for something that the file's `settings` lack. 60m and 1h count as the same value."""
     flag = FLAGS[name]
     wanted = flags.read_value(flag, text)
-    if not wanted:  # templates write "--join=" or "--require-auth=false" for a feature that they do not use
-        return False
 
-    in_effect = flags.read_value(flag, settings.get(name, flag.default))
-    return wanted != in_effect
+    # Templates repeat the default of a feature that they do not use, as in "--join=" or "--require-auth=false".
+    if wanted == flags.read_value(flag, flag.default):
+        return False
+    return name not in settings or wanted != flags.read_value(flag, settings[name])
 
 
 def _versions() -> str:

@@ -467,10 +467,10 @@ def test_an_empty_flag_leaves_the_protection_of_a_file_on(tmp_path: Path) -> Non
     assert configure([f"--config-file={path}", "--backup-dir="], {}).backup_dir == "a"
 
 
-def test_a_default_number_of_backups_must_not_contradict_the_file(tmp_path: Path) -> None:
-    """The operator would count on 24 backups, and have three."""
+def test_only_a_default_may_differ_from_the_file(tmp_path: Path) -> None:
     path = tmp_path / "server.yaml"
-    path.write_text("{backup-dir: a, backup-keep: 3}")
+    path.write_text("{backup-dir: a, backup-keep: 48}")
 
+    assert configure([f"--config-file={path}", "--backup-keep=24"], {}).backup_keep == 48
     with pytest.raises(ConfigError, match="--backup-keep has no effect"):
-        configure([f"--config-file={path}", "--backup-keep=24"], {})
+        configure([f"--config-file={path}", "--backup-keep=100"], {})
