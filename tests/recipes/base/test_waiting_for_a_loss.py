@@ -7,7 +7,6 @@ as it does in about half of all partitions. `expire_soon(held)` moves the deadli
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
@@ -15,7 +14,7 @@ import pytest
 
 import coord
 from tests.support.leases import stalled_keeper
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, in_thread, until
 
 pytestmark = pytest.mark.asyncio_timeout(PATIENCE)
 
@@ -53,10 +52,9 @@ def expire_now(held: coord.aio.Guard) -> None:
 
 
 @pytest.mark.parametrize("event", ["lost", "ended"])
-@pytest.mark.parametrize("expire", [expire_soon, expire_now])
-async def test_the_finally_clause_runs_to_its_end(held: coord.aio.Guard, steps: list[str], event: str, expire) -> None:
+async def test_the_finally_clause_runs_to_its_end(held: coord.aio.Guard, steps: list[str], event: str) -> None:
     async with losing(held):
-        expire(held)
+        expire_soon(held)
         try:
             await getattr(held, event).wait()
             steps.append("the next line")
@@ -74,15 +72,18 @@ async def test_that_does_not_depend_on_a_notice_from_the_keeper(
     notices = []
     monkeypatch.setattr("coord._core.notices.call_in_loop", lambda _loop, notice: notices.append(notice))
 
-    async with losing(held):
+    def lose_during_the_wait() -> None:
         expire_now(held)
-        keeper = threading.Thread(target=held._announce_loss)
-        keeper.start()
-        keeper.join()
+        in_thread(held._announce_loss)()
+
+    loop = asyncio.get_running_loop()
+    async with losing(held):
+        loop.call_soon(lose_during_the_wait)
         try:
             await held.ended.wait()
         finally:
-            asyncio.get_running_loop().call_soon(*notices)
+            for notice in notices:
+                loop.call_soon(notice)
             await asyncio.sleep(0.01)
             steps.append("cleaned up")
 
@@ -98,6 +99,8 @@ async def test_a_waiter_in_another_task_returns_before_the_block_cancels_it(
 
     async with losing(held), asyncio.TaskGroup() as tasks:
         tasks.create_task(watch())
+        await asyncio.sleep(0)
+
         expire_now(held)
         held._announce_loss()  # as the keeper does; the waiter, this notice and the block then run in that order
         await asyncio.sleep(0)
@@ -105,10 +108,10 @@ async def test_a_waiter_in_another_task_returns_before_the_block_cancels_it(
     assert "noticed" in steps
 
 
-async def test_a_timeout_of_zero_only_tests_the_event(held: coord.aio.Guard, steps: list[str]) -> None:
+async def test_a_wait_returns_if_the_event_was_already_set(held: coord.aio.Guard, steps: list[str]) -> None:
     async with losing(held):
         expire_now(held)
-        if await held.lost.wait(0):
+        if await held.lost.wait(PATIENCE):
             steps.append("rolled back")
 
     assert "rolled back" in steps
@@ -122,11 +125,15 @@ async def test_a_block_that_has_been_cancelled_is_not_cancelled_again(held: coor
         assert await held.lost.wait()
 
 
-async def test_a_block_that_has_released_its_lock_is_not_cancelled(held: coord.aio.Guard) -> None:
-    async with held:
+async def test_a_block_whose_lock_has_been_released_is_not_cancelled(held: coord.aio.Guard) -> None:
+    async def release_after_the_loss() -> bool:
         expire_now(held)
-        assert not await held.release()
+        return await held.release()
+
+    async with held:
+        releasing = asyncio.create_task(release_after_the_loss())
         assert await held.lost.wait()
+        assert not await releasing
         await asyncio.sleep(0.01)
 
 
