@@ -17,6 +17,7 @@ import coord
 from coord._client.background import BLOCK_SECONDS
 from coord._core import foreground
 from coord.types import AsyncBackground
+from tests.recipes.event_loop import turns
 from tests.support.waiting import PATIENCE
 
 Work = Callable[[coord.aio.Guard], Awaitable[None]]
@@ -96,6 +97,30 @@ def test_the_block_of_start_also_waits_beyond_its_warning(run: Run, monkeypatch:
 
     terminate_in_a_task_group(run_in_a_block, save)
     assert saved.is_set()
+
+
+def test_a_later_timeout_still_ends_the_block_of_start(
+    run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coord._client.background.BLOCK_WARNING_SECONDS", 0.01)
+    limits: list[asyncio.Timeout] = []
+    finished = asyncio.Event()
+
+    async def run_in_a_block(client: coord.aio.Client, work: Work) -> None:
+        coord.exit_on_sigterm()
+        async with asyncio.timeout(None) as limit, STARTS[run](client, work) as handle:
+            limits.append(limit)
+            await handle.wait()
+
+    async def hang(_guard: coord.aio.Guard) -> None:
+        while "still waiting" not in caplog.text:  # the block's first wait has ended
+            await turns()
+        limits[0].reschedule(0)
+        await asyncio.sleep(PATIENCE)
+        finished.set()
+
+    terminate_in_a_task_group(run_in_a_block, hang)
+    assert not finished.is_set()
 
 
 def test_the_postponed_cancellation_ends_a_cleanup_that_hangs(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
