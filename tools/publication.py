@@ -47,9 +47,11 @@ def check_settings(root: Path, tag: str) -> list[str]:
     for name in ("Source", "Documentation"):
         if not re.fullmatch(URL, urls.get(name, "")):
             problems.append(f"pyproject.toml needs a URL as `{name}` under [project.urls].")
+    if urls.get("Source", "").endswith(".git"):
+        problems.append("`Source` in pyproject.toml must be the repository's web page, without `.git`.")
 
     if not CONTACT.search((root / "SECURITY.md").read_text("utf-8")):
-        problems.append("SECURITY.md needs a line with `Contact: ` and an email address or a URL.")
+        problems.append("SECURITY.md needs a line with `Contact: `, followed only by an email address or a URL.")
 
     return problems
 

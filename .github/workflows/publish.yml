@@ -68,12 +68,13 @@ jobs:
         with:
           name: packages
           path: dist
-      - name: Check that the project's URLs respond
+      # The picture is on the site, and the license in the repository. A wrong URL could still have a start page.
+      - name: Check that the description's links work
         shell: bash
         run: |
-          unzip -p dist/*.whl '*.dist-info/METADATA' | sed -n 's/^Project-URL: .*, //p' | while read -r url; do
+          unzip -p dist/*.whl '*.dist-info/METADATA' | grep -oE 'https?://[^ )]+(\.png|/LICENSE)' | while read -r url; do
             echo "$url"
             curl --fail --silent --show-error --location --retry 6 --retry-all-errors --output /dev/null "$url"
           done
       # This branch follows the action's releases. An old release would refuse the metadata that a newer setuptools writes.
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: pypa/gh-action-pypi-publish@release/v1 # zizmor: ignore[unpinned-uses]

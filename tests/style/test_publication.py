@@ -73,6 +73,14 @@ def test_a_missing_url_is_refused(project: Path, old: str, new: str, missing: st
     assert f"needs a URL as `{missing}`" in problem
 
 
+def test_the_url_for_cloning_is_refused(project: Path) -> None:
+    """The description's links to files would lead nowhere."""
+    write(project / "pyproject.toml", PYPROJECT.replace("/source", "/source.git"))
+
+    [problem] = check_settings(project, "v2.0.0")
+    assert "without `.git`" in problem
+
+
 @pytest.mark.parametrize("text", ["Report it privately.", "Contact: <address>"])
 def test_a_missing_contact_is_refused(project: Path, text: str) -> None:
     write(project / "SECURITY.md", text)
