@@ -101,11 +101,17 @@ def test_generated_pages_say_how_to_see_their_content() -> None:
             assert re.search(r"^\{# .*`make docs`.* #\}$", page, re.M), path.name
 
 
+def test_no_tab_or_admonition_is_indented() -> None:
+    """GitHub shows the examples in such a block as raw text. The blocks that begin with ``///`` need no indentation."""
+    for path in PAGES:
+        assert not re.search(r'^ *(=== "|!!! |\?\?\?\+? )', path.read_text(encoding="utf-8"), re.M), path.name
+
+
 def test_indented_and_titled_programs_are_found() -> None:
-    """`programs_in` extracts the examples that other tests check. It must find a `python` block inside a tab, and skip
+    """`programs_in` extracts the examples that other tests check. It must find a `python` block inside a list, and skip
     `py` blocks.
     """
-    page = '=== "Tab"\n\n    ```python title="a.py"\n    if a:\n        b\n    ```\n\n'
+    page = '1. A step\n\n    ```python title="a.py"\n    if a:\n        b\n    ```\n\n'
     page += "```py\nc\n```\n\n```python\nd\n```\n"
     assert programs_in(page) == ["if a:\n    b\n", "d\n"]
 

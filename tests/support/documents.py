@@ -16,7 +16,7 @@ _WARNINGS_BY_WORD = {"lost": " was lost: ", "dead": " is dead "}
 
 
 def programs_in(markdown: str) -> list[str]:
-    """Return the ``python`` blocks, including those in tabs and admonitions. Blocks fenced as ``py`` are not run."""
+    """Return the ``python`` blocks, including the indented ones in lists. Blocks fenced as ``py`` are not run."""
     return [textwrap.dedent(block) for _, block in BLOCK.findall(markdown)]
 
 
