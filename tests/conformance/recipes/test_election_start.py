@@ -218,7 +218,7 @@ async def test_a_loss_does_not_interrupt_on_ended(candidate: Candidate, other: c
 
 async def test_an_expiry_ends_the_term_before_the_rival_is_elected(candidate: Candidate, other: coord.Client) -> None:
     """No renewal reaches the server, as in a partition."""
-    await candidate.lead(ttl=2)
+    await candidate.lead(ttl=3)
     with stalled_keeper(candidate.client):
         successor = await elect(other)
         assert candidate.election.leading is None
