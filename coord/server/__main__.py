@@ -99,13 +99,13 @@ def _configure_from_file(path: str, given: Mapping[str, str], environ: Mapping[s
 
     # Whatever starts etcd must start this server. etcd accepts any variable, so only a flag can be an error.
     for name in _OWN_FLAGS:
-        if name in given and _loses_protection(settings, name, given[name]):
+        if name in given and _conflicts_with_file(settings, name, given[name]):
             raise ConfigError(f"--{name} has no effect with --config-file; move the setting into {path}")
     return config
 
 
-def _loses_protection(settings: Mapping[str, str], name: str, text: str) -> bool:
-    """Return whether a flag asks for something that the file's `settings` lack. 60m and 1h count as the same value."""
+def _conflicts_with_file(settings: Mapping[str, str], name: str, text: str) -> bool:
+    """Return whether a flag differs from both its default and the file's setting. 60m and 1h are the same value."""
     flag = FLAGS[name]
     wanted = flags.read_value(flag, text)
 

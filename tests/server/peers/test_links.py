@@ -118,7 +118,7 @@ async def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pyte
         await peers.stop()
 
 
-async def test_a_moved_member_is_dialed_at_once_unless_its_connections_are_kept() -> None:
+async def test_a_moved_member_is_dialed_immediately_unless_its_connections_are_kept() -> None:
     peers = Peers(MemberIdentity(cluster_id=1, member_id=2), Dialer(Certificates(Security())), IGNORED_EVENTS)
     async with listener() as old, listener() as new:
         peers.set_members({3: [old.url]})
