@@ -357,7 +357,7 @@ def _copy_records(reader: DatabaseReader, directory: Path, map_size: int) -> Non
 
     LMDB's own compacting copy keeps each page as it is, and deletions can leave all pages three quarters empty.
     """
-    with lmdb.open(str(directory), map_size=map_size, max_dbs=len(Bucket), mode=0o600, sync=False, lock=False) as copy:
+    with _open_lmdb(directory, map_size, sync=False, lock=False) as copy:
         for bucket, database in _open_databases(copy).items():
             for chunk in reader.chunks(bucket):
                 # A transaction keeps its pages in memory, so each chunk has its own.
@@ -384,16 +384,21 @@ def _create_lock_file(path: Path) -> None:
 
 
 def _open_environment(database_files: DatabaseFiles, map_size: int) -> lmdb.Environment:
-    return lmdb.open(
-        str(database_files.directory),
-        map_size=map_size,
-        max_dbs=len(Bucket),
+    return _open_lmdb(
+        database_files.directory,
+        map_size,
         max_readers=_READERS_MAX,
         writemap=False,  # True would let stray memory writes reach the disk and make the file as large as the map
         sync=database_files.sync,
         metasync=database_files.sync,
-        mode=0o600,
     )
+
+
+def _open_lmdb(directory: Path, map_size: int, **options: Any) -> lmdb.Environment:
+    """Open or create a database in a directory that already exists."""
+    # With create=True, lmdb calls mkdir() with a UTF-8 path. Windows reads that in its code page, and so fails below a
+    # folder whose name is not ASCII, even if the directory exists.
+    return lmdb.open(str(directory), create=False, map_size=map_size, max_dbs=len(Bucket), mode=0o600, **options)
 
 
 def _open_databases(environment: lmdb.Environment) -> dict[Bucket, Any]:
