@@ -138,6 +138,12 @@ def open_file(path: str, flags: int) -> int:
     return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
 
+def is_console(descriptor: int) -> bool:
+    """Return whether a file descriptor refers to a console."""
+    handle = c_void_p(msvcrt.get_osfhandle(descriptor))
+    return bool(_kernel32.GetConsoleMode(handle, byref(wintypes.DWORD())))
+
+
 # --- Jobs
 
 CREATE_SUSPENDED = 0x4
