@@ -6,6 +6,7 @@ explains the result. It fails if a guarantee is violated.
 
 from __future__ import annotations
 
+import io
 import os
 import subprocess
 import sys
@@ -76,7 +77,7 @@ class Processes:
     def command(self, *words: str) -> subprocess.Popen[str]:
         """Start a command and capture its output."""
         child = subprocess.Popen(
-            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, encoding="utf-8"
         )
         self._children.append(child)
         threading.Thread(target=self._listen, args=(child,), daemon=True).start()
@@ -226,6 +227,11 @@ def main() -> None:
 
 def show() -> None:
     """Run the demo against a private server."""
+    # On Windows, pipes use the code page, which may lack characters of the server's path.
+    os.environ["PYTHONIOENCODING"] = "utf-8"
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
+
     processes = Processes()
     with own_server():
         try:

@@ -57,7 +57,7 @@ if sys.platform == "linux":
         wanted_ports = [local[1], remote[1]]
         for table in Path("/proc/net").glob("tcp*"):
             # After the heading, fields 1 and 2 of each line are the local and remote HOST:PORT, in hexadecimal.
-            for line in table.read_text().splitlines()[1:]:
+            for line in table.read_text("utf-8").splitlines()[1:]:
                 fields = line.split()
                 ports = [int(address.rpartition(":")[2], 16) for address in fields[1:3]]
                 if ports == wanted_ports:
@@ -73,7 +73,7 @@ if sys.platform == "linux":
         children: list[str] = []
         for task in Path("/proc/self/task").glob("*/children"):
             with suppress(OSError):  # the thread has exited
-                children += task.read_text().split()
+                children += task.read_text("utf-8").split()
 
         for child in children:
             with suppress(OSError):  # the process has exited

@@ -79,7 +79,7 @@ def ui(
 
         token = None
         if token_file is not None:
-            token = token_file.read_text(errors="replace").strip()
+            token = token_file.read_text("utf-8", "replace").strip()
         own_host = f"[{bound}]" if bound.version == 6 else str(bound)
         console = Console(
             endpoints,
@@ -128,5 +128,5 @@ def _log_changes() -> None:
 def _open_browser(url: str, private: Path) -> None:
     """Open `url` through a redirecting file in `private`, because other users can read a command line."""
     page = private / "console.html"
-    page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(url)}">')
+    page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(url)}">', "utf-8")
     threading.Thread(target=webbrowser.open, args=(page.as_uri(),), daemon=True).start()

@@ -64,7 +64,7 @@ class LocalServerFiles:
         }
         # Renamed into place, so that readers never see a partial file.
         unfinished = self._directory / "server.json.new"
-        unfinished.write_text(json.dumps(facts) + "\n")
+        unfinished.write_text(json.dumps(facts) + "\n", "utf-8")
         unfinished.replace(self._directory / "server.json")
         return True
 

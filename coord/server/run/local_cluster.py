@@ -157,6 +157,7 @@ class LocalCluster:
         # If this process is a systemd service, a member's notifications would change the state of the service.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         environment["PYTHONPATH"] = _python_path(os.environ.get("PYTHONPATH", ""))
+        environment["PYTHONIOENCODING"] = "utf-8"  # for the log, which Windows would write in its code page
 
         try:
             with open(member.log, "ab") as log:

@@ -79,7 +79,7 @@ def make_directories(files: Files, directory: Path) -> None:
 def _describe_owner(path: Path) -> str:
     """Return the process ID in a lock file, phrased for an error message, or "" if it has none."""
     try:
-        number = path.read_text().strip()
+        number = path.read_text("utf-8").strip()
     except OSError:
         return ""
     return f" (process {number})" if number.isdigit() else ""

@@ -20,6 +20,7 @@ import pytest
 
 import coord
 from coord._client.local_server import LocalServer
+from coord.errors import LocalServerError
 from tests.support.documents import DOCUMENTS, ROOT
 
 Start = Callable[..., "subprocess.Popen[str]"]
@@ -131,6 +132,19 @@ def test_the_local_server_survives_a_kill(local: LocalServer, client: coord.Clie
         held.put("kept", "still the owner")
 
     assert local.status().pid != killed
+
+
+def test_the_local_server_is_outside_appdata(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A Python from the Microsoft Store would get a private copy of the directory, and so a second server."""
+    monkeypatch.delenv("COORD_LOCAL_DIR")
+    assert "AppData" not in LocalServer().directory.relative_to(Path.home()).parts
+
+
+def test_a_failure_at_startup_is_reported_in_readable_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error quotes the server's log, which Windows would write in its code page."""
+    monkeypatch.setenv("COORD_LOCAL_IDLE", "Büro 用户")
+    with TemporaryDirectory() as directory, pytest.raises(LocalServerError, match="got 'Büro 用户'"):
+        LocalServer(Path(directory, "l")).ensure()
 
 
 def test_a_command_runs_under_a_lock_and_its_exit_code_is_returned(python: Start) -> None:
