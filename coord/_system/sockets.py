@@ -114,6 +114,7 @@ def describe(error: OSError) -> str:
         known: dict[type, str] = {
             ConnectionRefusedError: "Connection refused",
             ConnectionResetError: "Connection reset by peer",
+            TimeoutError: "Connection timed out",  # `os.strerror` has only "Unknown error" for Winsock's codes
         }
         return known.get(type(error)) or error.strerror or str(error)
     else:

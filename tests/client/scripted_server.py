@@ -206,10 +206,11 @@ class ScriptedServer:
                 client.close()
                 return
             if self._tls is not None:
+                client = self._tls.wrap_socket(client, server_side=True, do_handshake_on_connect=False)
                 try:
-                    client = self._tls.wrap_socket(client, server_side=True)
+                    client.do_handshake()
                 except OSError:
-                    client.close()
+                    _close_without_reset(client)
                     continue
 
             self._sockets.append(client)
@@ -226,3 +227,11 @@ def _shut(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
     except OSError:
         return  # the client has disconnected
+
+
+def _close_without_reset(sock: socket.socket) -> None:
+    """Close once the client has. Unread data would cause a reset, and Windows would then discard our TLS alert."""
+    with sock, contextlib.suppress(OSError):  # the client may reset the connection itself
+        sock.shutdown(socket.SHUT_WR)
+        while sock.recv(65536):
+            pass

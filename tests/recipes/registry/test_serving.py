@@ -16,6 +16,7 @@ import os
 import queue
 import signal
 import socket
+import sys
 import threading
 from contextlib import ExitStack
 from functools import partial
@@ -224,6 +225,7 @@ def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coor
 
 
 @pytest.mark.socket_table
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows does not report whether a socket is blocking")
 def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
