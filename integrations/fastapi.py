@@ -18,7 +18,7 @@ from uuid import UUID
 
 import coord
 from coord import aio
-from coord._core.callables import async_call, async_completed, check_arguments, is_async, wraps_async
+from coord._core.callables import async_call, async_completed, check_arguments, is_async, name_of, wraps_async
 from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError
 from coord.integrations._readiness import Readiness
@@ -252,7 +252,7 @@ class Coord:
         name = self._name(function, None)
         call = cast(Any, function)
         if not is_async(call, []) and not wraps_async(call):
-            raise UsageError(f"{function!r} must be a coroutine function: others cannot be cancelled")
+            raise UsageError(f"{name_of(function)}() must be a coroutine function: others cannot be cancelled")
 
         async def work(leader: aio.Leadership) -> object:
             return await async_call(call)
@@ -279,14 +279,16 @@ class Coord:
     def _check_not_started(self, function: Callable[..., object]) -> None:
         """Refuse a job that comes too late, because jobs are started only at the beginning of the lifespan."""
         if self._client is not None:
-            raise UsageError(f"{function!r} would never run: add it before the lifespan starts")
+            raise UsageError(f"{name_of(function)}() would never run: add it before the lifespan starts")
 
     def _name(self, function: Callable[..., object], name: str | None) -> str:
         """Return the cluster-wide name of a job: `name`, or else the names of the service and the function."""
         if name is None and self._service is None:
-            raise UsageError(f"{function!r} needs a cluster-wide name: name the service, as in Coord('orders')")
+            raise UsageError(
+                f"{name_of(function)}() needs a cluster-wide name: name the service, as in Coord('orders')"
+            )
         if name is None and not hasattr(function, "__name__"):
-            raise UsageError(f"{function!r} has no __name__ to name the job after; wrap it in a function")
+            raise UsageError(f"{name_of(function)}() has no __name__ to name the job after; wrap it in a function")
 
         name = name or f"{self._service}.{function.__name__}"
         if name in self._jobs:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from coord._core.backoff import exponential_delay, jittered
-from coord._core.callables import call, check_inline
+from coord._core.callables import call, check_inline, name_of
 from coord._core.durations import Duration, seconds
 from coord._core.logs import SafeLogger
 
@@ -42,7 +42,7 @@ class Backoff:
             try:
                 return seconds(call(self._option, attempts, error), "the result of backoff")
             except Exception:
-                logger.exception("the backoff strategy %r failed; using the default delay", self._option)
+                logger.exception("the backoff strategy %s() failed; using the default delay", name_of(self._option))
         elif self._option is not None:
             return self._option
         return default_delay(attempts)
