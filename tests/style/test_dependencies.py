@@ -46,8 +46,9 @@ def test_floors_are_those_of_the_project():
     """
     required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
 
-    # A requirement with a Python version only raises the floor for newer Pythons.
-    wanted = [requirement for requirement in required if "python_version" not in requirement]
+    # A requirement with a Python version only raises the floor for newer Pythons. One for Intel Macs only adds a cap.
+    special = re.compile("python_version|platform_machine ==")
+    wanted = [requirement for requirement in required if not special.search(requirement)]
 
     # "name>=1.2" becomes {"name": "1.2"}.
     floors = {
