@@ -19,15 +19,15 @@ jobs:
       options: --privileged --init # they create namespaces, and leave orphans that must be reaped
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests run earlier releases
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version-file: tests/etcd/3.7/go.mod
           cache-dependency-path: tests/etcd/*/go.sum
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: .ci/install-packages && apt-get install -y python3-venv
