@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
@@ -36,6 +37,9 @@ def is_a_generator(*_: object, token: str) -> Iterator[str]:
 
 
 def takes_no_guard(*, token: str) -> None: ...
+
+
+def takes_no_token(item: str) -> None: ...
 
 
 @pytest.mark.parametrize("api", APIS, indirect=True)
@@ -73,10 +77,11 @@ def test_a_backoff_strategy_that_fails(coord_client: coord.Client, caplog: pytes
         (lambda client, function: client.lock("stock", on_lost=function), is_a_generator),
         (lambda client, function: client.lock("stock", on_lost=function), takes_no_guard),
         (lambda client, function: client.lock("stock-{missing}")(function), raises),
+        (lambda client, function: client.lock("stock-{item}")(function), takes_no_token),
     ],
 )
 def test_a_function_that_is_refused(coord_client: coord.Client, use: Any, function: Callable[..., object]) -> None:
     with pytest.raises(coord.UsageError, match=rf"{function.__name__}\(\)") as caught:
         use(coord_client, partial(function, token=SECRET))
 
-    assert SECRET not in str(caught.value)
+    assert SECRET not in "".join(traceback.format_exception(caught.value))
