@@ -72,6 +72,13 @@ def test_a_wrapped_command_keeps_its_encoding(client: coord.Client) -> None:
     assert run(client, "lock", "wrapper", "--", *command).stdout == alone
 
 
+def test_a_piped_password_that_is_not_utf8_is_an_error(client: coord.Client) -> None:
+    """In most locales of Linux, Python's error handler for standard input is `strict`."""
+    done = run(client, "user", "add", "ana", io_encoding=":strict", input="Büro".encode("latin-1"))
+    assert done.returncode == 1
+    assert done.stderr.startswith(b"Error: 'utf-8' codec")
+
+
 def test_a_password_is_read_as_utf8_from_a_pipe_and_from_a_file(tmp_path: Path) -> None:
     """The command creates the user, and a program then logs in with a password file."""
     file = tmp_path / "password"
@@ -88,5 +95,5 @@ def test_a_password_is_read_as_utf8_from_a_pipe_and_from_a_file(tmp_path: Path) 
         client.auth.grant_role("root", "root")
         client.auth.enable()
 
-        command = [sys.executable, "-c", program, client.endpoints[0], file]
+        command = [sys.executable, "-c", program, client.endpoints[0], str(file)]
         subprocess.run(command, env={**os.environ, **LEGACY_LOCALE}, check=True)
