@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -50,3 +52,30 @@ def test_a_variable_matches_an_entry_of_a_declared_map(tmp_path: Path, monkeypat
     with config(Client(Server(), number=1), Limits, file=file, env_prefix="APP_") as opened:
         assert opened.current.tenants == {"Acme": 9, "Initech": 2}
         assert opened.origin("tenants/Acme") == "environment"
+
+
+def port_with(prefix: str) -> Any:
+    """Return the setting `port`, whose default is 1, of a configuration with this `env_prefix`."""
+    with config(Client(Server(), number=1), dict, defaults={"port": 1}, env_prefix=prefix) as opened:
+        return opened.current["port"]
+
+
+@pytest.mark.parametrize("prefix", ["app_", "App_", "APP_"])
+def test_a_prefix_matches_if_names_are_stored_in_upper_case(monkeypatch: pytest.MonkeyPatch, prefix: str) -> None:
+    """That is how `os.environ` works on Windows. On other systems, the test makes it do the same for this variable."""
+    monkeypatch.setenv("APP_PORT", "7")
+    if sys.platform != "win32":
+        encode = os.environ.encodekey
+        monkeypatch.setattr(
+            os.environ, "encodekey", lambda name: encode("APP_PORT" if name.upper() == "APP_PORT" else name)
+        )
+
+    assert port_with(prefix) == 7
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows ignores the case of a variable's name")
+@pytest.mark.parametrize(("prefix", "name"), [("app_", "APP_PORT"), ("APP_", "app_port")])
+def test_a_prefix_is_case_sensitive(monkeypatch: pytest.MonkeyPatch, prefix: str, name: str) -> None:
+    monkeypatch.setenv(name, "7")
+
+    assert port_with(prefix) == 1
