@@ -15,6 +15,11 @@ from tests.e2e.client.docstring_examples import EXAMPLES, check_examples
 from tests.support import tutorial
 from tests.support.documents import DOCUMENTS, check_programs
 
+WITHOUT_LOOP_SIGNAL_HANDLERS = """
+import asyncio
+asyncio.SelectorEventLoop.add_signal_handler = asyncio.AbstractEventLoop.add_signal_handler
+"""
+
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
 def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
@@ -25,10 +30,11 @@ def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
 def test_the_last_program_of_the_tutorial_stops_cleanly(coord_client: coord.Client, tmp_path: Path) -> None:
     """The tutorial's app.py registers itself, leads an election and follows a setting. SIGTERM removes its keys.
 
-    The `coord_client` fixture points the environment, and so the program, at the test's server.
+    The `coord_client` fixture points the environment, and so the program, at the test's server. The event loop's
+    `add_signal_handler` raises `NotImplementedError`, as it does on Windows.
     """
     files = {title: text for _, title, text in tutorial.BLOCK.findall(tutorial.PAGE.read_text(encoding="utf-8"))}
-    (tmp_path / "app.py").write_text(files["app.py"], encoding="utf-8")
+    (tmp_path / "app.py").write_text(WITHOUT_LOOP_SIGNAL_HANDLERS + files["app.py"], encoding="utf-8")
     terminal = tutorial.Terminal(tmp_path, "app", dict(os.environ))
     terminal.run(f"{shlex.quote(sys.executable)} -u -W error app.py alice")
 
