@@ -173,18 +173,35 @@ def test_a_command_and_its_children_end_with_the_lock(python: Start, client: coo
     wait_for_exit(grandchild)
 
 
+# Each program leaves its port in `port`. gRPC listens on an IPv4 address through an IPv6 socket.
+SERVERS = {
+    "socket": """
+import socket
+server = socket.create_server(("127.0.0.1", 0))
+port = server.getsockname()[1]
+""",
+    "grpc": """
+import concurrent.futures, grpc
+server = grpc.server(concurrent.futures.ThreadPoolExecutor())
+port = server.add_insecure_port("127.0.0.1:0")
+server.start()
+""",
+}
+REGISTER = """
+import coord, sys
+with coord.serving(sys.argv[1]):
+    print(port, flush=True)
+    sys.stdin.read()
+"""
+
+
 @pytest.mark.socket_table
-def test_a_process_registers_the_port_that_it_serves(python: Start, client: coord.Client) -> None:
-    program = (
-        "import coord, socket, sys\n"
-        "with socket.create_server(('127.0.0.1', 0)) as server, coord.serving('web'):\n"
-        "    print(server.getsockname()[1], flush=True); sys.stdin.read()"
-    )
+@pytest.mark.parametrize("kind", SERVERS)
+def test_a_process_registers_the_port_that_it_serves(python: Start, client: coord.Client, kind: str) -> None:
+    server = python("-c", SERVERS[kind] + REGISTER, kind)
+    address = f"127.0.0.1:{line(server)}"
 
-    first = python("-c", program)
-    address = f"127.0.0.1:{line(first)}"
-
-    with client.discover("web") as view:
+    with client.discover(kind) as view:
         assert next(iter(view.changes())).instance.address == address
 
 
