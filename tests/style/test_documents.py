@@ -107,6 +107,15 @@ def test_no_tab_or_admonition_is_indented() -> None:
         assert not re.search(r'^ *(=== "|!!! |\?\?\?\+? )', path.read_text(encoding="utf-8"), re.M), path.name
 
 
+def test_the_commands_in_the_readme_have_no_comments() -> None:
+    """At its prompt, zsh, the shell of macOS, passes a comment to the command as further arguments."""
+    without_programs = re.sub(r"```python.*?```", "", text("README.md"), flags=re.S)
+    commands = re.findall(r"^(?: {4}|\$ )(.+)", without_programs, re.M)
+
+    assert "make demo" in commands
+    assert [command for command in commands if "#" in command] == []
+
+
 def test_indented_and_titled_programs_are_found() -> None:
     """`programs_in` extracts the examples that other tests check. It must find a `python` block inside a list, and skip
     `py` blocks.

@@ -93,6 +93,7 @@ def test_a_missing_contact_is_refused(project: Path, text: str) -> None:
     ("addition", "expected"),
     [
         ("coord is new, and not yet\npublished on a package index.", "unpublished"),
+        ('pip install ".[tls]"', "unpublished"),
         ('pip install ".[tls]"  # in a clone of the repository', "unpublished"),
         ("[License](LICENSE)", "relative link"),
         ("[Gone](https://example.org/site/gone/)", "the site lacks"),

@@ -11,7 +11,7 @@ from markdown import Extension, Markdown
 from markdown.preprocessors import Preprocessor
 
 PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"
-FROM_A_CLONE = re.compile(r'"\.(\[[\w,]+\])"  # in a clone of the repository')  # also in setup.py
+FROM_A_CLONE = re.compile(r'"\.(\[[\w,]+\])"  # in a clone of the repository')  # see setup.py for the README
 BEFORE_CODE_BLOCKS = 28  # pymdownx.superfences takes them out of the page with priority 25
 
 
