@@ -22,6 +22,8 @@ TTL = 3
 Acquired = Callable[[], None]
 """Called by each of the loops below whenever it becomes the owner or does its work."""
 
+_PARTITIONERS_OPENED = threading.Barrier(2)  # the owner and the standby
+
 
 def background_leader(client: coord.Client, acquired: Acquired) -> None:
     def work(leader: coord.Leadership) -> None:
@@ -54,6 +56,9 @@ def every(client: coord.Client, acquired: Acquired) -> None:
 
 def partitioner(client: coord.Client, acquired: Acquired) -> None:
     with client.partitioner("group", shards=1, ttl=TTL) as group:
+        # A data loss during the opening is raised to the caller, so the standby must be past that point too.
+        _PARTITIONERS_OPENED.wait(PATIENCE)
+
         for _ in group.changes():
             if group.owned:
                 acquired()
