@@ -245,6 +245,9 @@ class Coord:
 
         It is cancelled if leadership is lost, and an exception is logged and starts a new campaign.
 
+        Use it for a loop that you write yourself. A library's loop, such as a bot's ``start_polling()``, can keep
+        working after the cancellation. Run it in a program of its own, through the command ``coord lock``.
+
         Raises:
             UsageError: If it is not a coroutine function, its name is missing or in use, or the lifespan has started.
         """
