@@ -1,7 +1,7 @@
 """Code from the documentation, under the failure that its page promises to survive.
 
 `definitions(page, text)` executes an example without the demonstration at its end, and returns its names. The examples
-of the database guide need database servers, and are in tests/e2e/integrations/test_fence.py.
+of `fence()` need database servers, and are in tests/e2e/integrations/test_fence.py.
 """
 
 from __future__ import annotations
@@ -12,9 +12,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 import coord
 from coord.testing.server import FaultyServer
@@ -127,6 +130,73 @@ def test_a_task_whose_token_has_expired_still_indexes(coord_client: coord.Client
     page["index"](*page["sent"].pop())
 
     assert indexed == ["indexing 7"]
+
+
+# --- The transactional outbox
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    receipt_pending: Mapped[bool]
+
+
+@pytest.fixture
+def outbox(coord_client: coord.Client, tmp_path: Path) -> Iterator[dict[str, Any]]:
+    """The names of the example, on a database with one order that has no job yet."""
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    Base.metadata.create_all(engine)
+
+    page = definitions("guides/database.md", "def queue_receipts")
+    page.update(Session=sessionmaker(engine), Order=Order)
+    page["place_order"]()
+    yield page
+    engine.dispose()
+
+
+def test_a_pending_row_gets_one_receipt_although_it_is_queued_repeatedly(outbox: dict[str, Any]) -> None:
+    receipts = outbox["receipts"]
+    sent: list[int] = []
+    outbox["send_email"] = lambda order: sent.append(order.id)
+
+    outbox["queue_receipts"]()
+    outbox["queue_receipts"]()
+    assert receipts.qsize() == 1
+
+    with receipts.take() as job:
+        outbox["send_receipt"](job)
+    outbox["queue_receipts"]()
+    assert receipts.empty()
+
+    # This job stands for one from a slow run of `queue_receipts`, which read the row while it was still pending.
+    receipts.put(1)
+    with receipts.take() as job:
+        outbox["send_receipt"](job)
+    assert sent == [1]
+
+
+def test_a_row_that_always_fails_stays_pending_with_a_single_job(outbox: dict[str, Any]) -> None:
+    def refuse(_order: Order) -> None:
+        raise ConnectionError
+
+    receipts = outbox["receipts"]
+    outbox["send_email"] = refuse
+
+    job_ids = set()
+    for _ in range(25):  # by default, a job is dead after 20 attempts
+        outbox["queue_receipts"]()
+        with receipts.take(timeout=PATIENCE) as job:
+            with pytest.raises(ConnectionError):
+                outbox["send_receipt"](job)
+            job.nack(delay=0)
+        job_ids.add(job.id)
+
+    assert len(job_ids) == 1
 
 
 # --- A single copy of a program
