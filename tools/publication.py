@@ -26,6 +26,7 @@ LINK = re.compile(r"\]\(([^)\s]+)\)")
 UNPUBLISHED = re.compile(
     r"coord (is|has) [^.]{0,20}(unpublished|not (yet )?(been )?published|not (yet )?on PyPI)"
     r'|pip install "\.\['
+    r"|the command installs the current directory"
 )
 
 

@@ -12,12 +12,14 @@ from coord._wire.methods import METHODS
 from coord.cli.index import SECTIONS
 from coord.server.run.proxy import FLAGS as PROXY_FLAGS
 from tests.conformance.differences import DIFFERENCES
+from tests.style.sources import report, text_files
 from tests.support import compatibility
 from tests.support.documents import programs_in
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 OUTSIDE_THE_SITE = sorted(ROOT.glob("*.md"))
+FENCED_BLOCK = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", re.S | re.M)  # its language, and its content
 
 
 def text(name: str) -> str:
@@ -107,13 +109,26 @@ def test_no_tab_or_admonition_is_indented() -> None:
         assert not re.search(r'^ *(=== "|!!! |\?\?\?\+? )', path.read_text(encoding="utf-8"), re.M), path.name
 
 
-def test_the_commands_in_the_readme_have_no_comments() -> None:
-    """At its prompt, zsh, the shell of macOS, passes a comment to the command as further arguments."""
-    without_programs = re.sub(r"```python.*?```", "", text("README.md"), flags=re.S)
-    commands = re.findall(r"^(?: {4}|\$ )(.+)", without_programs, re.M)
+def shell_commands(page: str) -> list[str]:
+    """Return the lines that a reader would paste: those of shell blocks, and the indented ones outside any block."""
+    commands = re.findall(r"^ {4}(.+)", FENCED_BLOCK.sub("", page), re.M)
 
-    assert "make demo" in commands
-    assert [command for command in commands if "#" in command] == []
+    for language, block in FENCED_BLOCK.findall(page):
+        if language == "console":
+            commands += re.findall(r"^ *\$ (.+)", block.replace("\\\n", ""), re.M)
+        elif language in ("", "sh", "bash", "shell", "zsh"):
+            commands += block.splitlines()
+    return commands
+
+
+def test_no_shell_command_has_a_comment() -> None:
+    """At its prompt, zsh, the shell of macOS, takes a comment for further arguments, or for a command."""
+    pages = [path for path in text_files() if path.suffix == ".md"]
+    commands = [(path, command) for path in pages for command in shell_commands(text(str(path)))]
+
+    # One command from each kind of block shows that all kinds are found.
+    assert {"make demo", "coord doctor", "coord get greeting"} <= {command for _, command in commands}
+    report([f"{path}: {command}" for path, command in commands if re.search(r"(^|\s)#", command)])
 
 
 def test_indented_and_titled_programs_are_found() -> None:

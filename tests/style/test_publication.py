@@ -94,7 +94,6 @@ def test_a_missing_contact_is_refused(project: Path, text: str) -> None:
     [
         ("coord is new, and not yet\npublished on a package index.", "unpublished"),
         ('pip install ".[tls]"', "unpublished"),
-        ('pip install ".[tls]"  # in a clone of the repository', "unpublished"),
         ("[License](LICENSE)", "relative link"),
         ("[Gone](https://example.org/site/gone/)", "the site lacks"),
         ("[Gone](https://example.org/site/guide/#gone)", "the site lacks"),
@@ -112,7 +111,8 @@ def test_a_wrong_description_is_refused(project: Path, addition: str, expected: 
     [
         "<p>coord is not on PyPI yet.</p>",
         "<p>coord has <em>not</em> been published.</p>",
-        "pip<span> </span>install <span>&quot;.[tls]&quot;</span>  <span># in a clone of the repository</span>",
+        "pip<span> </span>install <span>&quot;.[tls]&quot;</span>",
+        "<p>Do this in a clone, because the command installs\nthe current directory.</p>",
     ],
 )
 def test_a_site_that_calls_coord_unpublished_is_refused(project: Path, page: str) -> None:

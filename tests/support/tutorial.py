@@ -42,7 +42,7 @@ class Terminal:
         self.finish()
 
         # Each command gets a new shell, so the terminal has to remember the variables.
-        words = shlex.split(command, comments=True)
+        words = shlex.split(command)
         if words[0] == "export":
             name, _, value = words[1].partition("=")
             self.environment[name] = value
@@ -121,7 +121,7 @@ def free_cluster_port() -> int:
 
 def adapt(command: str, seen: dict[str, str]) -> str:
     """Insert free ports, and the values that a reader copies from earlier output. `seen` maps shown to real lines."""
-    if command.endswith("# the leader"):
+    if command == "kill -9 5002":  # the cluster's leader, which need not be the member that the page shows
         output = "\n".join(seen.values())
         leader = re.findall(r" leader +(m\d) ", output)[0]
         leader_pid = re.findall(rf"^{leader} .* (\d+)$", output, re.M)[0]

@@ -28,7 +28,7 @@ def shell_blocks(page: str, heading: str) -> list[list[str]]:
     section = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"## {heading}\n")[2].partition("\n## ")[0]
     lines = [line for block in re.findall(r"```sh\n(.*?)```", section, re.S) for line in block.splitlines()]
     assert lines
-    return [shlex.split(line, comments=True) for line in lines]
+    return [shlex.split(line) for line in lines]
 
 
 def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):

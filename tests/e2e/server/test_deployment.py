@@ -147,7 +147,7 @@ def test_the_image_is_healthy_with_the_folders_of_cluster_init(host: Host) -> No
 
 def documented(page: str, heading: str) -> list[str]:
     """The commands in the first block under a heading in docs/operations."""
-    return re.findall(r"^(?:\$ )?(coord .*?)(?: …| +#.*)?$", code_blocks(page, heading)[0], re.M)
+    return re.findall(r"^(?:\$ )?(coord .*?)(?: …)?$", code_blocks(page, heading)[0], re.M)
 
 
 FILL = """
