@@ -19,7 +19,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
-          image: coord:1.11.2
+          image: coord:1.11.3
           command: [python, /srv/shop/app.py]
           env:
             - {name: COORD_ENDPOINTS, value: "file:///run/secrets/shop"}

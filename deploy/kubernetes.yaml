@@ -87,7 +87,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: coord}
       containers:
         - name: coord
-          image: coord:1.11.2
+          image: coord:1.11.3
           env:
             - name: ETCD_NAME
               valueFrom:
