@@ -36,6 +36,7 @@ except BlockingIOError:
 
 if os.fork():
     print("started alone")
+signal.alarm(60)  # a process that coord fails to stop would keep the test's pipes open forever
 http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler).serve_forever()
 """
 
