@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -66,12 +65,6 @@ def create_bot():
 """
 
 
-@pytest.fixture
-def server() -> Iterator[FaultyServer]:
-    with FaultyServer() as server:
-        yield server
-
-
 def start_copy(endpoint: str, folder: Path) -> Subprocess:
     """Run the guide's command, with a shorter TTL and with `BOT` as its program."""
     [command] = re.findall(r"^\$ coord (lock .+) python bot\.py$", (ROOT / "docs" / PAGE).read_text("utf-8"), re.M)
@@ -81,19 +74,19 @@ def start_copy(endpoint: str, folder: Path) -> Subprocess:
     return subprocesses.coord(*arguments, sys.executable, "-c", BOT, environment=environment)
 
 
-def test_the_command_stops_the_first_copy_before_the_second_starts(server: FaultyServer, tmp_path: Path) -> None:
+def test_the_command_stops_the_first_copy_before_the_second_starts(coord_server: FaultyServer, tmp_path: Path) -> None:
     # Only the first copy reaches the server through this proxy.
-    socket_path = server.url.removeprefix("unix://")
+    socket_path = coord_server.url.removeprefix("unix://")
     proxy = Proxy(f"{socket_path}1", socket_path)
 
     with ExitStack() as stack:
         proxy.start()
         stack.callback(proxy.stop)
 
-        first = stack.enter_context(start_copy(f"{server.url}1", tmp_path))
+        first = stack.enter_context(start_copy(f"{coord_server.url}1", tmp_path))
         first.wait_for("started alone")
-        second = stack.enter_context(start_copy(server.url, tmp_path))
-        until(lambda: len(server.direct.range("bot/", prefix=True).items) == 2, "the second copy waits")
+        second = stack.enter_context(start_copy(coord_server.url, tmp_path))
+        until(lambda: len(coord_server.direct.range("bot/", prefix=True).items) == 2, "the second copy waits")
 
         proxy.set_link(Link.DOWN)
         second.wait_for("started")
@@ -108,10 +101,10 @@ def test_the_command_stops_the_first_copy_before_the_second_starts(server: Fault
     [(BLOCKING_LIBRARY, ".run_polling()"), (ASYNCIO_LIBRARY, ".start_polling(bot)")],
     ids=["blocking", "asyncio"],
 )
-def test_a_loss_in_a_lead_block_ends_the_process(server: FaultyServer, library: str, main_call: str) -> None:
+def test_a_loss_in_a_lead_block_ends_the_process(coord_server: FaultyServer, library: str, main_call: str) -> None:
     program = library + example(PAGE, main_call)
-    with subprocesses.python(program, environment={"COORD_ENDPOINTS": server.url}) as leader:
+    with subprocesses.python(program, environment={"COORD_ENDPOINTS": coord_server.url}) as leader:
         leader.wait_for("started")
 
-        with server.partition():
+        with coord_server.partition():
             assert leader.wait_for_exit() == 1
