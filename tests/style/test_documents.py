@@ -19,6 +19,7 @@ from tests.support.documents import programs_in
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 OUTSIDE_THE_SITE = sorted(ROOT.glob("*.md"))
+LINK_TARGET = re.compile(r"\]\(([^)\s]+)\)")
 FENCED_BLOCK = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", re.S | re.M)  # its language, and its content
 
 
@@ -76,7 +77,7 @@ def test_links_work(path: Path) -> None:
     """Relative links and anchors in the top-level Markdown files must exist. `nox -s docs` checks the links of the
     site.
     """
-    for target in re.findall(r"\]\(([^)\s]+)\)", path.read_text(encoding="utf-8")):
+    for target in LINK_TARGET.findall(path.read_text(encoding="utf-8")):
         if "://" in target:
             continue
 
@@ -111,7 +112,9 @@ def test_no_tab_or_admonition_is_indented() -> None:
 
 def shell_commands(page: str) -> list[str]:
     """Return the lines that a reader would paste: those of shell blocks, and the indented ones outside any block."""
-    commands = re.findall(r"^ {4}(.+)", FENCED_BLOCK.sub("", page), re.M)
+    # The text of a list is indented too, and its links can have anchors.
+    outside_blocks = LINK_TARGET.sub("", FENCED_BLOCK.sub("", page))
+    commands = re.findall(r"^ {4}(.+)", outside_blocks, re.M)
 
     for language, block in FENCED_BLOCK.findall(page):
         if language == "console":
@@ -128,7 +131,7 @@ def test_no_shell_command_has_a_comment() -> None:
 
     # One command from each kind of block shows that all kinds are found.
     assert {"make demo", "coord doctor", "coord get greeting"} <= {command for _, command in commands}
-    report([f"{path}: {command}" for path, command in commands if re.search(r"(^|\s)#", command)])
+    report([f"{path}: {command}" for path, command in commands if "#" in command])
 
 
 def test_indented_and_titled_programs_are_found() -> None:
