@@ -12,9 +12,12 @@ from typing import Any, NamedTuple
 
 from coord import Election, Lock, Queue
 from coord._core.coroutines import run_blocking
+from coord._core.model import KeyValue
 from coord.ops import Delete, Get, Op, Put, Txn
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules
+from coord.recipes._base.retry import Retrier
 from coord.recipes._base.timeouts import AcquireOptions
+from coord.recipes.barriers.barrier import ASKED, PASSED, Arrival, BarrierState, parse_arrival
 from coord.types import Barrier, DoubleBarrier, Once, RWLock, Semaphore
 
 TTL = 600
@@ -80,9 +83,47 @@ def semaphore(client: Any, other: Any) -> Blocked:
     return Blocked(call, release=oldest.release)
 
 
+def _keys_below(client: Any, root: bytes) -> tuple[KeyValue, ...]:
+    items: tuple[KeyValue, ...] = commit(client, Get(root, root + b"\xff")).range(0).items
+    return items
+
+
+# A real party would wait for the blocked one, so the other party of each barrier is only a key, named "1-1".
+
+
+def _write_round(other: Any, root: bytes, current_round: bytes, state: bytes) -> None:
+    """Write the round, and the state of the blocked party, as the last party does."""
+    (own,) = [item for item in _keys_below(other, root) if item.lease]
+    commit(other, Put(root + b"round", current_round), parse_arrival(own).put(state))
+
+
 def barrier(client: Any, other: Any) -> Blocked:
-    waiter = Barrier(client, "step", 2, timeout=TIMEOUT, ttl=TTL)
-    return Blocked(call=waiter.wait, release=Barrier(other, "step", 2, ttl=TTL).wait)
+    """The last party arrives, and asks this one to confirm. It completes the round once that has happened."""
+    root = b"coord/cyclic-barriers/step/"
+    commit(other, Delete(root + b"round"))
+
+    class Waiter(Barrier):
+        def _confirm(self, own: Arrival, retrier: Retrier) -> BarrierState:
+            state = super()._confirm(own, retrier)
+            _write_round(other, root, b"round 2: 0 of 2", PASSED)
+            commit(other, Delete(root + b"1-1"))
+            return state
+
+    def arrive() -> None:
+        commit(other, Put(root + b"1-1", b"waits in round 1 as 1"))
+        _write_round(other, root, b"round 1: 2 of 2", ASKED)
+
+    return Blocked(call=Waiter(client, "step", 2, timeout=TIMEOUT, ttl=TTL).wait, release=arrive)
+
+
+def barrier_confirmations(client: Any, other: Any) -> Blocked:
+    """The call is the last party, and the first one has yet to confirm."""
+    root = b"coord/cyclic-barriers/last/"
+    waits = Put(root + b"1-1", b"waits in round 1 as 0")
+    commit(other, Put(root + b"round", b"round 1: 1 of 2"), waits)
+
+    waiter = Barrier(client, "last", 2, timeout=TIMEOUT, ttl=TTL)
+    return Blocked(call=waiter.wait, release=partial(commit, other, waits))
 
 
 def full_barrier(client: Any, other: Any) -> Blocked:
@@ -94,16 +135,35 @@ def full_barrier(client: Any, other: Any) -> Blocked:
     return Blocked(call=waiter.wait, release=Barrier(other, "full", 1).reset)
 
 
+def _enter_and_go(party: DoubleBarrier) -> None:
+    party.enter()
+    party.__exit__(Exception, Exception(), None)  # after an error, a party does not wait for its group
+
+
 def double_barrier_entry(client: Any, other: Any) -> Blocked:
+    """The last party arrives, and asks this one to confirm."""
+    root = b"coord/double-barriers/entry/"
+    commit(other, Delete(root + b"1-1"))
+
+    def arrive() -> None:
+        (own,) = _keys_below(other, root)
+        created = commit(other, Put(root + b"1-1")).header.revision
+        commit(other, Put(root + b"1-1", b"waits for 2 as of %d" % created), Put(own.key, ignore_lease=True))
+
     waiter = DoubleBarrier(client, "entry", 2, ttl=TTL, timeout=TIMEOUT)
+    return Blocked(call=partial(_enter_and_go, waiter), release=arrive)
 
-    def pass_through(party: DoubleBarrier) -> None:
-        party.enter()
-        party.__exit__(Exception, Exception(), None)  # after an error, a party does not wait for its group
 
-    return Blocked(
-        call=partial(pass_through, waiter), release=partial(pass_through, DoubleBarrier(other, "entry", 2, ttl=TTL))
-    )
+def double_barrier_confirmations(client: Any, other: Any) -> Blocked:
+    """The call is the last party. The first one confirms, and admits the group."""
+    root = b"coord/double-barriers/last/"
+    commit(other, Put(root + b"1-1", b"waits for 2 as of 1"))
+
+    def admit() -> None:
+        commit(other, *(Put(item.key, b"in with 1-1", ignore_lease=True) for item in _keys_below(other, root)))
+
+    waiter = DoubleBarrier(client, "last", 2, ttl=TTL, timeout=TIMEOUT)
+    return Blocked(call=partial(_enter_and_go, waiter), release=admit)
 
 
 def double_barrier_exit(client: Any, other: Any) -> Blocked:
@@ -112,7 +172,7 @@ def double_barrier_exit(client: Any, other: Any) -> Blocked:
 
     # Add a second party to the group.
     root = b"coord/double-barriers/exit/"
-    (own,) = commit(other, Get(root, root + b"\xff")).range(0).items
+    (own,) = _keys_below(other, root)
     commit(other, Put(root + b"1-1", own.value))
     return Blocked(call=waiter.leave, release=partial(commit, other, Delete(root + b"1-1")))
 
@@ -148,5 +208,11 @@ def job(client: Any, other: Any) -> Blocked:
 Prepare = Callable[[Any, Any], Blocked]
 
 CONTENDERS: tuple[Prepare, ...] = (lock, reader, election, once, semaphore)
-PARTIES: tuple[Prepare, ...] = (barrier, full_barrier, double_barrier_entry)
+PARTIES: tuple[Prepare, ...] = (
+    barrier,
+    barrier_confirmations,
+    full_barrier,
+    double_barrier_entry,
+    double_barrier_confirmations,
+)
 ALL: tuple[Prepare, ...] = (*CONTENDERS, *PARTIES, double_barrier_exit, take, second_take, job)

@@ -7,11 +7,13 @@ except those that name processes.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from functools import partial
 
 import coord
 from tests.support.keys import stored
+from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
@@ -60,3 +62,13 @@ def test_a_dead_party_does_not_block_leaving(client: coord.Client, other: coord.
     key_of_the_dead = stored(client)[0]
     client.lease.revoke(key_of_the_dead.lease)
     leaving()
+
+
+async def test_the_largest_group_enters_and_leaves(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
+    """One transaction asks 99 parties to confirm, and another admits 100. A server must accept both by default."""
+    async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
+        parties = [client.double_barrier("round", parties=100, timeout=PATIENCE) for _ in range(100)]
+        await asyncio.gather(*(party.enter() for party in parties))
+        await asyncio.gather(*(party.leave() for party in parties))
+
+    assert not stored(other)

@@ -1,7 +1,7 @@
 """The barrier, on the in-process backend. The simulation covers concurrency and most faults.
 
 As in `threading.Barrier`, a party is one of the callers that wait for each other, and `wait` returns its position.
-`sandbox_with_a_waiting_party()` stores the first of two parties, with the key "1-1".
+`waiting_party(sandbox)` starts the first of two parties, which then runs only when the test calls its `resume`.
 
 A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
 
@@ -14,24 +14,25 @@ from __future__ import annotations
 import pytest
 
 from coord._core.model import TxnResult
-from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
+from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Delete, Put, Txn
-from coord.types import Barrier
+from coord.types import AsyncBarrier, Barrier
+from tests.recipes.barriers.parties import WAITS, Party
 from tests.support.direct_backend import Sandbox
 
 STEP = b"coord/cyclic-barriers/step/"
 
 
-def sandbox_with_a_waiting_party() -> Sandbox:
-    """Return a store in which one of two parties is waiting at the barrier "step"."""
-    sandbox = Sandbox()
-    sandbox.server.put(STEP + b"1-1", b"waits in round 1 as 0")
-    sandbox.server.put(STEP + b"round", b"round 1: 1 of 2")
-    return sandbox
+def waiting_party(sandbox: Sandbox, timeout: float | None = None) -> Party:
+    """Return the first of two parties, which is waiting at the barrier "step"."""
+    party = Party(sandbox)
+    party.start(AsyncBarrier(party, "step", parties=2).wait(timeout))
+    return party
 
 
 def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
-    sandbox = sandbox_with_a_waiting_party()
+    sandbox = Sandbox()
+    dead = waiting_party(sandbox)
     client = sandbox.client()
     barrier = Barrier(client, "step", parties=2)
     other = Barrier(sandbox.client(), "step", parties=2)
@@ -39,7 +40,7 @@ def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
     assert barrier.broken is False
 
     # The waiting party dies.
-    sandbox.server.txn(Txn(then=(Delete(STEP + b"1-1"),)))
+    dead.expire()
     assert barrier.n_waiting == 0
     assert barrier.broken is True
     with pytest.raises(BarrierBroken) as caught:
@@ -47,9 +48,14 @@ def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
 
     # Both parties reset the barrier with the same error. The other one does so while this one already waits.
     barrier.reset(caught.value)
-    client.while_waiting += [lambda: other.reset(caught.value), other.wait]
+    last = Party(sandbox)
+    client.while_waiting += [
+        lambda: other.reset(caught.value),
+        lambda: last.start(AsyncBarrier(last, "step", parties=2).wait()),
+        last.resume,
+    ]
     position = barrier.wait()  # would raise if the second reset broke the new round
-    assert position == 0
+    assert (position, last.outcome) == (0, 1)
     assert sandbox.server.keys(STEP) == [STEP + b"round"]
 
 
@@ -94,18 +100,24 @@ def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
         Barrier(client, "step", parties=2).wait(timeout=4)
 
 
-def test_a_party_passes_if_its_late_arrival_completes_the_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The request that completes the round times out, and arrives just before the party deletes its key.
+@pytest.mark.parametrize(("late_round", "passes"), [(b"round 1: 2 of 2", False), (b"round 2: 0 of 2", True)])
+def test_the_parties_agree_after_a_late_request(
+    monkeypatch: pytest.MonkeyPatch, late_round: bytes, passes: bool
+) -> None:
+    """A request of the last party times out, and arrives just before that party gives up.
 
-    The other party has then passed, so this one must not report a timeout.
+    If it is the arrival, no one has confirmed yet, so the round breaks. If it is the request that completes the round,
+    the other party has passed, so this one must not report a timeout.
     """
-    sandbox = sandbox_with_a_waiting_party()
+    sandbox = Sandbox()
+    first = waiting_party(sandbox)
     client = sandbox.client()
+    client.while_waiting.append(first.resume)
     commit = client._commit
     delayed: list[Txn] = []
 
-    async def delay_arrival(request: Txn, *, deadline: float | None) -> TxnResult:
-        if any(isinstance(op, Put) and op.key == STEP + b"round" for op in request.then):
+    async def delay_once(request: Txn, *, deadline: float | None) -> TxnResult:
+        if Put(STEP + b"round", late_round) in request.then:
             delayed.append(request)
             sandbox.clock.advance(4)
             raise CallTimeout("no response")
@@ -113,22 +125,86 @@ def test_a_party_passes_if_its_late_arrival_completes_the_round(monkeypatch: pyt
             sandbox.server.txn(delayed.pop())
         return await commit(request, deadline=deadline)
 
-    monkeypatch.setattr(client, "_commit", delay_arrival)
+    monkeypatch.setattr(client, "_commit", delay_once)
+    barrier = Barrier(client, "step", parties=2)
 
-    assert Barrier(client, "step", parties=2).wait(timeout=4) == 1
+    if passes:
+        assert barrier.wait(timeout=4) == 1
+        assert first.resume() == 0
+    else:
+        with pytest.raises(BarrierTimeout):
+            barrier.wait(timeout=4)
+        assert isinstance(first.resume(), BarrierBroken)
+
+
+def test_a_restarted_party_breaks_the_barrier_without_running_the_action() -> None:
+    sandbox = Sandbox()
+    dead = waiting_party(sandbox)
+    restarted = sandbox.client()
+    restarted.while_waiting.append(dead.expire)
+
+    with pytest.raises(BarrierBroken):
+        Barrier(restarted, "step", parties=2, action=pytest.fail).wait()
+
+
+@pytest.mark.parametrize("timeout", [0, 0.1])
+def test_a_short_timeout_leaves_time_for_the_confirmations(timeout: float) -> None:
+    """The first party's timeout is also about to end when the last one arrives."""
+    sandbox = Sandbox()
+    first = waiting_party(sandbox, timeout=0.1)
+    last = Party(sandbox)
+    last.start(AsyncBarrier(last, "step", parties=2).wait(timeout))
+
+    assert first.resume() == WAITS  # it has confirmed
+    sandbox.clock.advance(0.9)
+    assert first.resume() == WAITS
+    assert (last.resume(), first.resume()) == (1, 0)
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(0, 1), (0.5, 1), (3, 3)])
+@pytest.mark.parametrize("client_timeout", [5.0, None])
+def test_a_stalled_party_delays_a_timeout_by_at_most_a_second(
+    timeout: float, seconds: float, client_timeout: float | None
+) -> None:
+    sandbox = Sandbox()
+    stalled = waiting_party(sandbox)
+    client = sandbox.client()
+    client.timeout = client_timeout
+    started = client.now()
+
+    with pytest.raises(BarrierTimeout):
+        Barrier(client, "step", parties=2).wait(timeout)
+    assert client.now() - started == seconds
+    assert isinstance(stalled.resume(), BarrierBroken)
+
+
+def test_a_single_party_never_leaves_a_round_open() -> None:
+    """With a step between its arrival and the end of the round, an interrupt there would break the barrier."""
+    client = Sandbox().client()
+    values: list[bytes] = []
+    client.sandbox.server.listeners.append(lambda _, events: values.extend(event.item.value for event in events))
+
+    assert Barrier(client, "step", parties=1).wait(timeout=0) == 0
+    assert [value for value in values if value.startswith(b"round")] == [b"round 2: 0 of 1"]
 
 
 def test_a_failing_action_breaks_the_barrier() -> None:
     """The caller is the second of two parties, so it runs the action, which divides by zero."""
-    barrier = Barrier(sandbox_with_a_waiting_party().client(), "step", parties=2, action=lambda: 1 // 0)
+    sandbox = Sandbox()
+    client = sandbox.client()
+    client.while_waiting.append(waiting_party(sandbox).resume)
+
+    barrier = Barrier(client, "step", parties=2, action=lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
         barrier.wait()
     assert barrier.broken
 
 
 def test_a_different_number_of_parties_is_rejected() -> None:
+    sandbox = Sandbox()
+    waiting_party(sandbox)
     with pytest.raises(UsageError, match="2 parties, got 3"):
-        Barrier(sandbox_with_a_waiting_party().client(), "step", parties=3).wait()
+        Barrier(sandbox.client(), "step", parties=3).wait()
 
 
 def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:

@@ -14,7 +14,7 @@ LATENCY = 0.03  # in each direction
 
 
 @pytest.mark.parametrize("parties", [32, 100])
-def test_a_round_takes_at_most_four_commits_for_each_party(parties: int) -> None:
+def test_a_round_takes_at_most_five_commits_for_each_party(parties: int) -> None:
     shape = barrier.Shape(members=(parties // 2, parties // 2), parties=parties, cycles=1)
     scenario = barrier.BarrierScenario(RandomChoices(0), shape)
     scenario.world.net.latency = LATENCY
@@ -26,7 +26,7 @@ def test_a_round_takes_at_most_four_commits_for_each_party(parties: int) -> None
 
     assert sorted(arrival.position for arrival in scenario.entered) == list(range(parties))
     commits = sum(call.args[0].writes for call in txn.call_args_list)
-    assert 2 * parties <= commits <= 4 * parties
+    assert 3 * parties <= commits <= 5 * parties
 
 
 def test_a_hundred_callers_count_down_within_the_default_timeout() -> None:
