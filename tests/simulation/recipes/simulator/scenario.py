@@ -21,6 +21,7 @@ class Scenario:
     Attributes:
         world: The simulated environment.
         load: Callers that keep calling until every client has succeeded after the faults. There may be none.
+        ending: The coroutines for which the run still waits. Add any that is started during the run.
         entered: One item per success, such as an acquisition, delivery or term.
         timeouts: Number of waits that timed out.
         ended_at: When the programs ended, and the run began to settle.
@@ -36,6 +37,7 @@ class Scenario:
         self.world = SimWorld(choices, faults=faults, budget=budget)
         self.world.waits_forever = self.waits_forever
         self.load = Load(self.world)
+        self.ending: list[Program] = []
         self.entered: list[Any] = []
         self.timeouts = 0
         self.ended_at = 0.0
@@ -83,10 +85,10 @@ class Scenario:
 
     def _run(self) -> None:
         world = self.world
-        ending = [program for program in world.programs if not self.waits_forever(program)]
-        while ending:
-            if ending[-1].over:
-                ending.pop()
+        self.ending = [program for program in world.programs if not self.waits_forever(program)]
+        while self.ending:
+            if self.ending[-1].over:
+                self.ending.pop()
                 continue
             if world.steps > (LOADED_STEP_LIMIT if self.load.callers else self.step_limit):
                 raise Violation(f"the programs do not end within the step limit: {self.left()}")
