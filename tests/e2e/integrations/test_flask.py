@@ -11,6 +11,8 @@ import signal
 from contextlib import closing
 from pathlib import Path
 
+import psutil
+
 import coord
 from tests.e2e.integrations.web import gunicorn, http_get, send, terminate_gunicorn, write
 from tests.support.servers import ServerProcess
@@ -93,6 +95,11 @@ def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: s
 
         master.signal(signal.SIGHUP)
         until(lambda: workers_seen() == 2, "the worker after the reload has registered")
+
+        # The old worker serves until its handover has ended, and could take the request that is meant for the new one.
+        old_worker = int(first.metadata["worker"])
+        until(lambda: not psutil.pid_exists(old_worker), "the worker before the reload has exited")
+        assert workers_seen() == 2
 
         assert http_get(port, "/reports/monday")[0] == 200
         until(lambda: workers_seen() == 3, "the worker after the last request has registered")
