@@ -25,11 +25,11 @@ class Monitor(Named):
 
     Example:
         >>> import coord
-        >>> with coord.connect("memory://") as client, client.party("workers").join(id="a"):
+        >>> with coord.connect("memory://") as client, client.party("workers").join():
         ...     for event in client.monitor("workers").changes():
-        ...         print(event.kind.value, event.member.id)
+        ...         print(event.kind.value)
         ...         break
-        joined a
+        joined
     """
 
     _what = "party"
