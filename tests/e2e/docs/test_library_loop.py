@@ -96,6 +96,17 @@ def test_the_command_stops_the_first_copy_before_the_second_starts(coord_server:
         assert first.wait_for_exit() == 76
 
 
+def test_the_unit_restarts_a_program_that_exits_with_0(coord_server: FaultyServer) -> None:
+    """The command passes that status on, so `Restart=on-failure` would let one copy after another end for good."""
+    environment = {"COORD_ENDPOINTS": coord_server.url}
+    with subprocesses.coord("lock", "bot", "--", sys.executable, "-c", "pass", environment=environment) as copy:
+        assert copy.wait_for_exit() == 0
+
+    page = (ROOT / "docs/operations/deployment.md").read_text("utf-8")
+    [unit] = [block for block in re.findall(r"```ini\n(.*?)```", page, re.S) if "coord lock" in block]
+    assert "Restart=always" in unit.splitlines()
+
+
 @pytest.mark.parametrize(
     ("library", "main_call"),
     [(BLOCKING_LIBRARY, ".run_polling()"), (ASYNCIO_LIBRARY, ".start_polling(bot)")],
