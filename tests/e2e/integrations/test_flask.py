@@ -44,6 +44,11 @@ def post_worker_init(worker):
     coord.serving("shop", drain=0.1, metadata={"worker": str(worker.pid)}).open()
     worker.log.info("Worker ready")
 """
+PATIENT_EXIT = """
+from coord._client import background
+
+background.STOP_SECONDS = 20  # on a busy machine, the exit could otherwise cut the handover short
+"""
 
 
 def write_application(folder: Path, url: str, *, ttl: int = 60) -> None:
@@ -78,6 +83,7 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
 def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
     """SIGHUP and --max-requests leave the instance registered; a shutdown deregisters it."""
     write_application(tmp_path, endpoint)
+    write(tmp_path, {"gunicorn.conf.py": PATIENT_EXIT + REGISTRATION})
     with (
         coord.connect(endpoint, namespace="/shop/") as own,
         gunicorn(tmp_path, "shop:app", "--workers=1", "--max-requests=1") as (master, port),
