@@ -14,16 +14,19 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes._base.timeouts import WaitLimit
 
 CONFIRM_SECONDS: Final = 1.0
-"""The minimum time for which a party waits for the confirmations, once all parties have arrived."""
+"""How long a party may wait for the confirmations, if less of its timeout is left when the last party arrives."""
 
 
 def allow_time_to_confirm(retrier: Retrier, limit: WaitLimit) -> None:
-    """Let a call wait for the confirmations, even if its timeout is about to end, or is 0. Call this only once."""
-    earliest = retrier.backend.now() + CONFIRM_SECONDS
+    """Let a call wait for the confirmations, even if its timeout is about to end, or is 0."""
+    if retrier.deadline != limit.deadline:
+        return  # the deadline moves only once, so that a series of arrivals cannot prolong the call
 
-    if not limit.wait:
-        # The deadline of a non-blocking call is the client's timeout, which is meant only for its requests.
-        retrier.extend_grace(math.inf if retrier.deadline is None else retrier.deadline)
-        retrier.deadline = earliest
-    elif retrier.deadline is not None:
-        retrier.deadline = max(retrier.deadline, earliest)
+    deadline = math.inf if limit.deadline is None else limit.deadline
+    wait_until = retrier.backend.now() + CONFIRM_SECONDS
+    if not limit.wait or deadline < wait_until:
+        retrier.deadline = wait_until
+
+    # The requests that open the barrier follow the last confirmation, and need time too on a slow network. Those of a
+    # non-blocking call keep their deadline, which is the client's timeout.
+    retrier.extend_grace(max(deadline, wait_until + CONFIRM_SECONDS))

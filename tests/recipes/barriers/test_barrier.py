@@ -161,6 +161,19 @@ def test_a_short_timeout_leaves_time_for_the_confirmations(timeout: float) -> No
     assert (last.resume(), first.resume()) == (1, 0)
 
 
+@pytest.mark.parametrize(("timeout", "seconds"), [(0, 3.0), (0.1, 1.5), (1.2, 1.5)])
+def test_the_last_party_has_time_for_its_requests_after_the_confirmations(timeout: float, seconds: float) -> None:
+    """The other party confirms immediately, but a slow network keeps the last one from seeing that for `seconds`."""
+    sandbox = Sandbox()
+    first = waiting_party(sandbox)
+    last = Party(sandbox)
+    last.start(AsyncBarrier(last, "step", parties=2).wait(timeout))
+
+    first.resume()
+    sandbox.clock.advance(seconds)
+    assert (last.resume(), first.resume()) == (1, 0)
+
+
 @pytest.mark.parametrize(("timeout", "seconds"), [(0, 1), (0.5, 1), (3, 3)])
 @pytest.mark.parametrize("client_timeout", [5.0, None])
 def test_a_stalled_party_delays_a_timeout_by_at_most_a_second(

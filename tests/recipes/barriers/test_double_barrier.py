@@ -133,6 +133,21 @@ def test_further_arrivals_do_not_prolong_a_call() -> None:
     assert isinstance(party.resume(), WaitTimeout)
 
 
+def test_a_group_with_a_dead_party_does_not_use_up_the_time_to_confirm() -> None:
+    sandbox = Sandbox()
+    _dead = entering_party(sandbox, parties=3)
+    first = entering_party(sandbox, parties=3, timeout=3)
+    restarted = entering_party(sandbox, parties=3)
+    assert first.resume() == WAITS
+
+    sandbox.clock.advance(2.9)
+    last = entering_party(sandbox, parties=3)
+    assert first.resume() == WAITS  # it has confirmed again
+    sandbox.clock.advance(0.5)
+    assert first.resume() == WAITS
+    assert (restarted.resume(), first.resume(), last.resume()) == (True, True, True)
+
+
 def test_a_party_enters_if_it_is_admitted_as_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other party confirms and enters just before the request with which this one gives up."""
     sandbox = Sandbox()
