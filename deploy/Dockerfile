@@ -1,4 +1,4 @@
-# From the root of the repository: docker build -f deploy/Dockerfile -t coord:1.11.3 .
+# From the root of the repository: docker build -f deploy/Dockerfile -t coord:1.12.0 .
 
 FROM python:3.13-slim-bookworm AS build
 WORKDIR /src

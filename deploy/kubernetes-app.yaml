@@ -19,7 +19,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
-          image: coord:1.11.3
+          image: coord:1.12.0
           command: [python, /srv/shop/app.py]
           env:
             - {name: COORD_ENDPOINTS, value: "file:///run/secrets/shop"}

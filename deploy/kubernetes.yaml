@@ -87,7 +87,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: coord}
       containers:
         - name: coord
-          image: coord:1.11.3
+          image: coord:1.12.0
           env:
             - name: ETCD_NAME
               valueFrom:

@@ -1,3 +1,3 @@
 """The version of coord."""
 
-__version__ = "1.11.3"
+__version__ = "1.12.0"
