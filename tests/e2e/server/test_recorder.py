@@ -224,6 +224,7 @@ def test_a_recording_equals_a_replay_wherever_the_store_is_compacted(
             wait_until_recorded(client)
         stop(recorder)
         work_at_random(client, choose, 10, held)
+        standby.wait_for("Recording", PATIENCE)  # otherwise the next standby could take over first
         recorder = standby
     last = wait_until_recorded(client)
 
