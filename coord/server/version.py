@@ -11,6 +11,7 @@ DATA_VERSION = 4
 Version 2 added users, roles and the v2 API. Version 3 added the founding record, and members that join or are replaced
 by themselves. Version 4 added the times of revisions.
 
-Increment it for any change that an older server would misread, and record the change in `commands.KIND_VERSIONS` and
-`backend.BUCKET_FORMATS`.
+Increment it for any change that an older server would misread, and record the change in `backend.BUCKET_FORMATS`.
+Each member reports its version when it connects to another. A server with a higher version must keep its new entries
+out of the log until all members have reported that version, because an unknown entry stops a member.
 """

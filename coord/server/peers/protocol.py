@@ -67,12 +67,10 @@ class Introduction:
 
     Attributes:
         member: The sender's ID.
-        version: Its `DATA_VERSION`.
         urls: Its peer URLs; see `coord.server.peers.senders`.
     """
 
     member: int
-    version: int
     urls: tuple[str, ...]
 
     @classmethod
@@ -80,7 +78,7 @@ class Introduction:
         """Parse the metadata.
 
         Raises:
-            Refused: The ID or the version is not a number.
+            Refused: The ID is not a number.
         """
         quoted_urls = str(metadata.get(URLS_KEY, "")).split()
         urls = []
@@ -92,7 +90,6 @@ class Introduction:
 
         try:
             member = int(metadata.get(SENDER_KEY, ""), 16)
-            version = int(metadata.get(DATA_VERSION_KEY, 1))  # a sender that reports none has the first version
         except ValueError:
-            raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY} or {DATA_VERSION_KEY}")) from None
-        return cls(member=member, version=version, urls=tuple(urls))
+            raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY}")) from None
+        return cls(member=member, urls=tuple(urls))

@@ -39,7 +39,7 @@ class Senders:
         self._peers = peers
         self._return_routes = return_routes
         self._streams: dict[int, list[Introduction]] = {}
-        self._versions: dict[int, int] = {}
+        self._seen: set[int] = set()
         self._routes: dict[int, list[str]] = {}
 
     @contextmanager
@@ -48,7 +48,7 @@ class Senders:
         member = sender.member
         streams = self._streams.setdefault(member, [])
         streams.append(sender)
-        self._versions[member] = sender.version
+        self._seen.add(member)
 
         try:
             yield
@@ -57,15 +57,15 @@ class Senders:
             if not streams:
                 del self._streams[member]
                 self._set_route(member, [])
-                if self._members.get(member) is None:  # only the versions of members are remembered
-                    del self._versions[member]
+                if self._members.get(member) is None:  # only members are remembered
+                    self._seen.remove(member)
 
     def __contains__(self, member: int) -> bool:
         return member in self._streams
 
-    def version(self, member: int) -> int | None:
-        """Return a member's data version, or None if it has not connected since this member started."""
-        return self._versions.get(member)
+    def has_connected(self, member: int) -> bool:
+        """Return whether a member has connected since this member started."""
+        return member in self._seen
 
     def reply(self, message: Message) -> None:
         """Send a response to the recipient's advertised address too, if the membership has no working one."""

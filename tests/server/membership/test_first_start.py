@@ -38,7 +38,7 @@ A = "http://a:1"
 B = "http://b:1"
 C = "http://c:1"
 LAST_ID = (1 << 64) - 1
-MEMBER_AT_C = Introduction(member=3, version=3, urls=(C,))
+MEMBER_AT_C = Introduction(member=3, urls=(C,))
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from coord.server.storage.files import RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.server.storage.wal.format import FORMAT
 from coord.server.storage.wal.log import Wal
+from coord.server.version import DATA_VERSION
 from tests.server.storage.archives import unpack
 from tests.server.storage.wal_tools import METADATA, entry, new_log, open_log
 from tests.support.faulty_files import LossyFiles
@@ -85,7 +86,7 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
 
 def test_the_formats_written_now_have_a_fixture() -> None:
     """Without a fixture, a later change could break a new format unnoticed."""
-    assert max(FORMAT, backend.FORMAT) == len(list(FIXTURES.glob("format-*.tar.gz")))
+    assert max(FORMAT, backend.FORMAT) == DATA_VERSION == len(list(FIXTURES.glob("format-*.tar.gz")))
 
 
 if __name__ == "__main__":
