@@ -1,0 +1,310 @@
+"""What a release has stored opens, whole, and can be worked with.
+
+The release itself wrote the archives in `stored/`, by running `stored/write.py`, which says what they contain. So these
+tests fail if a format changes in its writer and its reader together, which no other test notices.
+
+The process that wrote the data never exited, so its locks, its registrations and one job are still held.
+"""
+
+import base64
+import json
+import shutil
+import subprocess
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import coord
+from coord.errors import BarrierBroken, PermissionDenied, QueueEmpty
+from coord.server.storage.files import RealFiles
+from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.types import Access, JobState, PartState, RunOutcome
+from tests.conftest import make_server
+from tests.e2e.server.recordings import PATIENCE, wait_until_recorded
+from tests.e2e.support import subprocesses
+from tests.server.storage.archives import unpack
+from tests.support import golang
+from tests.support.servers import ETCD, Port
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+
+ARCHIVES = sorted(Path(__file__).with_name("stored").glob("*.tar.gz"))
+CENTURY = 100 * 365 * 86400
+DEFAULTS = {"workers": 1, "country": "DE", "db": {"host": "localhost", "port": 5432}}
+SETTINGS = {"workers": 8, "country": "007", "db": {"host": "db-1", "port": 5432}}
+
+
+@dataclass
+class Mail:
+    to: str
+    copies: int = 1
+
+
+@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.gz"))
+def stored(request, tmp_path):
+    directory = tmp_path / "stored"
+    unpack(request.param, directory)
+    yield directory
+    shutil.rmtree(directory)  # the logs are preallocated, and pytest would keep them
+
+
+@pytest.fixture(params=["killed", "stopped", "restored", "snapshot"])
+def server(request, stored):
+    data = stored / request.param
+    if request.param == "snapshot":
+        with subprocesses.coord("snapshot", "restore", f"{stored}/snapshot.db", f"--data-dir={data}") as restore:
+            assert restore.wait_for_exit(PATIENCE) == 0
+
+    with make_server("bundled", data_dir=data, flags=["--enable-v2"], probe=False) as server:
+        yield server.start()
+
+
+@pytest.fixture
+def client(server):
+    with coord.connect(server.endpoint, user="root", password="root's password", timeout=PATIENCE) as client:
+        yield client
+
+
+def test_the_killed_server_has_its_data_only_in_the_log(stored):
+    """Otherwise, the other tests would not read the log's entries."""
+    backend = LmdbBackend.open(RealFiles(), stored / "killed/member/db", map_size=1 << 20)
+    applied_index, _ = backend.applied
+    backend.close()
+    assert applied_index <= 1
+
+
+def test_keys_leases_and_users(server, client):
+    assert {item.key: (item.value, item.version, item.mod_revision) for item in client.scan("plain/")} == {
+        b"plain/a": (b"1", 1, 7),
+        b"plain/b": (b"2", 1, 7),
+        b"plain/leased": (b"yes", 1, 8),
+        b"plain/text": ("grüße".encode(), 2, 3),
+        b"plain/\xff\x00": (b"\x00\xfe", 1, 4),
+    }
+
+    assert client.lease.keep_alive_once(0x1234).ttl == 3600
+    client.lease.revoke(0x1234)
+    assert client.get("plain/leased") is None
+
+    assert [(each.key, each.access) for each in client.auth.permissions("reader")] == [(b"plain/", Access.READ)]
+    with coord.connect(server.endpoint, user="ada", password="ada's password", timeout=PATIENCE) as ada:
+        assert ada.get("plain/a").text == "1"
+        with pytest.raises(PermissionDenied):
+            ada.put("plain/a", "3")
+
+    login = {"Authorization": "Basic " + base64.b64encode(b"root:root's password").decode()}
+    swap = urllib.request.Request(
+        f"{server.endpoint}/v2/keys/site/name?prevValue=berlin", data=b"value=paris", headers=login, method="PUT"
+    )
+    with urllib.request.urlopen(swap, timeout=PATIENCE) as response:
+        assert json.load(response)["prevNode"]["value"] == "berlin"
+
+
+@pytest.mark.parametrize("server", ["killed", "stopped"], indirect=True)
+def test_earlier_revisions_and_their_times(client):
+    """A restored snapshot has neither."""
+    assert client.get("plain/text", revision=2).text == "first"
+    assert client.get("plain/deleted", revision=5).text == "gone"
+
+    [tenure] = client.history("stock").tenures()
+    assert tenure.acquired.server_time == pytest.approx(client.lock("stock").holder().owner.since, abs=1)
+
+
+def test_jobs(client):
+    queue = client.queue("jobs", dedup_window=CENTURY)
+    [dead], [taken] = queue.dead(), queue.in_progress()
+    assert (dead.value, dead.attempts, dead.reason) == (b"dead", 1, "no such customer")
+    assert (taken.value, taken.attempts) == (b"taken", 1)
+
+    waiting = {job.value: job for job in queue.waiting().jobs}
+    assert [failure.error for failure in waiting[b"retried"].failures] == ["try again"]
+    assert queue.put("again", unique_key="order/7") == waiting[b'{"order":7}'].id
+    assert queue.put("again", dedup_key="request-1") == waiting[b"\x00bytes"].id
+
+    def drain():
+        jobs = []
+        while queue.depth().ready:
+            with queue.take(timeout=PATIENCE) as job:
+                jobs.append((job.item, job.attempts))
+        return jobs
+
+    first_attempts = [{"order": 7}, b"\x00bytes", "first of two", "second of two", "due"]
+    assert drain() == [("urgent", 1), ("retried", 2), *((item, 1) for item in first_attempts)]
+
+    client.lease.revoke(taken.lease)
+    with queue.take(timeout=PATIENCE) as job:
+        assert (job.id, job.attempts) == (taken.id, 2)
+    assert queue.revive(dead.id)
+    assert drain() == [("dead", 1)]
+
+    [delayed] = queue.delayed().jobs
+    assert (delayed.value, delayed.state) == (b"delayed", JobState.DELAYED)
+    assert delayed.due_at == pytest.approx(delayed.put_at + CENTURY, abs=1)
+    assert queue.cancel(delayed.id)
+    assert queue.depth().total == 0
+
+
+def test_typed_paused_and_gated_queues(client):
+    with client.queue("typed", model=Mail).take(timeout=PATIENCE) as job:
+        assert job.item == Mail("ada", copies=2)
+
+    paused, gated = client.queue("paused"), client.queue("gated", gate=coord.QueueGate(count=2))
+    for queue in (paused, gated):
+        with pytest.raises(QueueEmpty):
+            queue.take(timeout=0)
+
+    paused.resume()
+    gated.put("two of two")
+    for queue, item in [(paused, "held back"), (gated, "one of two")]:
+        with queue.take(timeout=PATIENCE) as job:
+            assert job.item == item
+
+
+def test_runs(client):
+    assert client.once("migrated").run(lambda: "again") == {"tables": 3}
+    assert client.unique("mailed", period=CENTURY).run(lambda: "again") is None
+
+    failed = client.once("failed")
+    assert failed.status().error == "ZeroDivisionError: division by zero"
+    assert failed.run(lambda: "repaired") == "repaired"
+    assert failed.status().attempts == 2
+
+    report = client.periodic_job("report")
+    status = report.status()
+    assert (status.paused, status.schedule) == (True, "1 s")
+    assert [(run.outcome, run.by.host) for run in status.runs] == [
+        (RunOutcome.FAILED, "host-1"),
+        (RunOutcome.DONE, "host-1"),
+    ]
+    assert status.runs[0].due - status.runs[1].due == 1
+
+    report.resume()
+    with client.every(1, name="report").start(lambda: None):
+        until(lambda: report.status().runs[0].outcome is RunOutcome.DONE, "a further run", seconds=PATIENCE)
+    assert report.status(limit=100).runs[-2:] == status.runs
+
+
+def test_counts_and_signals(client):
+    assert client.counter("visits").add(2) == 42
+    assert client.counter("quota", maximum=5, period=CENTURY).add() == 5
+    mails = client.rate_limit("mails", 5, per=CENTURY)
+    assert [mails.try_acquire(), mails.try_acquire()] == [True, False]
+
+    assert (client.event("ready").is_set(), client.event("cleared").is_set()) == (True, False)
+    assert client.latch("shards", 3).count_down() == 1
+    assert client.latch("finished", 1).wait(0)
+
+    with pytest.raises(BarrierBroken):
+        client.barrier("broken", 2).wait(PATIENCE)
+    with ThreadPoolExecutor() as threads:
+        assert sorted(threads.map(client.barrier("passed", 2).wait, [PATIENCE] * 2)) == [0, 1]
+
+    with client.topic("news").subscribe(from_revision=1) as news:
+        client.topic("news").publish("three")
+        assert [news.receive(timeout=PATIENCE).value for _ in range(3)] == [b"one", b"\xfftwo", b"three"]
+
+
+def test_progress(client):
+    status = client.progress("import").status()
+    assert [(part.name, part.state, part.done, part.message or part.error) for part in status.parts] == [
+        ("a", PartState.FINISHED, 10, "all rows"),
+        ("b", PartState.FAILED, 0, "ZeroDivisionError: division by zero"),
+    ]
+
+    assert client.progress("crashed").status().state is PartState.RUNNING
+    with client.progress("crashed", total=10, part="a") as retry:
+        retry.report(10)
+    assert client.progress("crashed").status().state is PartState.FINISHED
+
+
+def test_settings_and_their_history(client):
+    with client.config("app", defaults=DEFAULTS) as config:
+        assert config.current == SETTINGS
+
+        entries = sorted(config.history(), key=lambda entry: entry.revision)
+        assert [(entry.author, entry.changed) for entry in entries] == [
+            ("ada", ("country", "workers")),
+            ("ada", ("country", "db/host", "workers")),
+        ]
+
+        assert config.rollback(entries[0].revision).new == DEFAULTS | {"workers": 4, "country": "NO"}
+        assert len(config.history()) == 3
+
+
+def test_owners_keep_what_they_hold_until_their_lease_ends(client):
+    holder = client.lock("stock").holder()
+    assert (holder.owner.host, holder.owner.label) == ("host-1", "nightly")
+    assert client.election("scheduler").leader().value == b"node-1"
+
+    locks = client.lock("stock"), client.rwlock("catalog").write(), client.semaphore("licenses", 3, weight=2)
+    assert [lock.acquire(blocking=False) for lock in locks] == [False, False, False]
+    for shared in (client.rwlock("catalog").read(), client.semaphore("licenses", 3)):
+        assert shared.acquire(timeout=PATIENCE).release()
+
+    client.lease.revoke(holder.lease)
+    for lock in (*locks, client.election("scheduler").lead()):
+        with lock as held:
+            assert held.fence > holder.create_revision
+
+    detached = client.lock("export").holder()
+    with client.adopt(client.get("handover").text) as held:
+        assert held.fence == detached.create_revision
+
+
+def test_services_and_members(client):
+    a, b = client.instances("api")
+    assert (a.id, a.address, a.metadata, a.weight, a.zone) == ("a", "http://127.0.0.1:8001", {"v": "1"}, 2, "z")
+    assert (a.drained, b.drained) == (False, True)
+
+    [go], [traefik], [skydns] = (
+        client.instances(service, layout=layout)
+        for service, layout in [("rpc", "go"), ("web", "traefik"), ("dns", "skydns")]
+    )
+    assert (go.address, go.metadata) == ("127.0.0.1:8003", {"v": "1"})
+    assert (traefik.address, skydns.address) == ("127.0.0.1:8004", "127.0.0.1:8005")
+
+    assert [drain.reason for drain in client.drains("api").list()] == ["maintenance"]
+    assert client.drains("api").remove("b")
+    assert all(instance.available for instance in client.instances("api"))
+
+    with client.party("workers") as party:
+        assert [(member.id, member.metadata) for member in party.members] == [("worker-1", {"role": "indexer"})]
+
+
+def test_cache_files_are_used_without_a_server(stored):
+    unused = Port()
+    with coord.connect(f"http://127.0.0.1:{unused.number}", timeout=0.5) as client:
+        with client.config("app", defaults=DEFAULTS, cache_file=stored / "settings.json") as config:
+            assert (config.current, config.stale) == (SETTINGS, True)
+        with client.discover("api", cache_file=stored / "services.json") as view:
+            assert [(each.id, each.drained) for each in view.instances] == [("a", False), ("b", True)]
+    unused.close()
+
+
+@pytest.mark.real_etcd
+def test_a_recorded_history_is_read_and_continued(stored):
+    """Monday's events are in a page, and Tuesday's in the recent chunks. etcd has compacted all of them."""
+
+    def holders():
+        """Return the labels, with which the messages of the requests end."""
+        return [tenure.requested.message.split()[-1].strip("()") for tenure in client.history("invoices").tenures()]
+
+    data = stored / "etcd"
+    restore = golang.program("etcdutl"), "snapshot", "restore", stored / "recorded.db", "--data-dir", data
+    subprocess.run(restore, check=True, capture_output=True)
+
+    with make_server(ETCD, data_dir=data) as etcd, coord.connect(etcd.start().endpoint, timeout=PATIENCE) as client:
+        assert holders() == ["monday", "tuesday"]
+        for tenure in client.history("invoices").tenures():
+            assert 0.4 < tenure.ended.time - tenure.acquired.time < 2
+
+        with subprocesses.coord(f"--endpoints={etcd.endpoint}", "record-history") as recorder:
+            recorder.wait_for("Recording", PATIENCE)
+            client.lock("invoices", label="wednesday").acquire().release()
+            client.compact(wait_until_recorded(client))
+
+        assert holders() == ["monday", "tuesday", "wednesday"]
