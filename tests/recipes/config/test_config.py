@@ -168,7 +168,7 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
     file until the repair.
     """
     file = tmp_path / "app.json"
-    file.write_text(json.dumps({"format": 1, "of": "/app/", "revision": 7, "state": {"level": "7"}}))
+    file.write_text(json.dumps({"format": 1, "of": "/app/", "namespace": "", "revision": 7, "state": {"level": "7"}}))
     server.server.put(b"/app/level", b"100")  # invalid
 
     with config(client, cache_file=file) as opened:
@@ -191,10 +191,10 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
         b"{",
         b"[]",
         b"{}",
-        b'{"format": 2, "of": "/app/", "revision": 1, "state": {}}',
-        b'{"format": 1, "of": "/other/", "revision": 1, "state": {}}',
-        b'{"format": 1, "of": "/app/", "revision": 1, "state": []}',
-        b'{"format": 1, "of": "/app/", "revision": 1, "state": {"level": "100"}}',
+        b'{"format": 2, "of": "/app/", "namespace": "", "revision": 1, "state": {}}',
+        b'{"format": 1, "of": "/other/", "namespace": "", "revision": 1, "state": {}}',
+        b'{"format": 1, "of": "/app/", "namespace": "", "revision": 1, "state": []}',
+        b'{"format": 1, "of": "/app/", "namespace": "", "revision": 1, "state": {"level": "100"}}',
     ],
 )
 def test_opening_fails_without_server_and_last_good_state(

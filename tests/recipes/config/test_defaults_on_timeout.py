@@ -35,7 +35,7 @@ def open_in_outage(api: Api, client: Any, **options: Any) -> Any:
 
 def write_cache_file(folder: Path, level: str) -> Path:
     file = folder / "app.json"
-    file.write_text(json.dumps({"format": 1, "of": "/app/", "revision": 1, "state": {"level": level}}))
+    file.write_text(json.dumps({"format": 1, "of": "/app/", "namespace": "", "revision": 1, "state": {"level": level}}))
     return file
 
 
