@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from coord._system.files import make_private_directory, open_private, sync, sync_directory
+from coord._system.files import make_private_directory, replace_private
 from coord.errors import UsageError
 from coord.server.transport.self_signed import general_name
 
@@ -30,17 +29,9 @@ _PEM: Final = serialization.Encoding.PEM
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Create or replace a file atomically and durably. Only this user can read it."""
+    """Create or replace a file that only this user can read, in a folder that only this user can open."""
     make_private_directory(path.parent)
-
-    partial = path.with_name(f"{path.name}.part")
-    with open(open_private(partial, os.O_CREAT | os.O_TRUNC), "wb") as file:
-        file.write(content)
-        file.flush()
-        sync(file.fileno())
-
-    partial.replace(path)
-    sync_directory(path.parent)
+    replace_private(path, content)
 
 
 def create_ca(ca: Path) -> None:

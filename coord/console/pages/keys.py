@@ -8,6 +8,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from coord import KeyValue, aio
+from coord._core.keys import prefix_end
 from coord.console.masking import as_text
 from coord.console.page import PAGE_SIZE, PageRequest
 from coord.errors import Compacted, PermissionDenied
@@ -50,7 +51,7 @@ async def keys(page: PageRequest) -> dict[str, Any]:
     except PermissionDenied:
         # Show where the user's readable ranges begin instead.
         ranges = [(first, end) for first, end in feed.ranges if feed.restricted and first.startswith(prefix)]
-        listing = Listing({first: _NOT_COUNTED if end == _prefix_end(first) else 0 for first, end in ranges})
+        listing = Listing({first: _NOT_COUNTED if end == prefix_end(first) else 0 for first, end in ranges})
 
     parts = [part + b"/" for part in prefix.split(b"/")[:-1]]
     crumbs = list(zip(parts, accumulate(parts), strict=True))  # the name and the prefix of each enclosing folder
@@ -68,7 +69,7 @@ async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
     Large subfolders are skipped; their size is derived from the number of keys after them.
     """
     entries: dict[bytes, int] = {}
-    end = _prefix_end(prefix)
+    end = prefix_end(prefix)
     deadline = time.monotonic() + _TIME_BUDGET
     revision = 0
     skipped = b""  # the subfolder in which the previous batch ended, if any
@@ -100,18 +101,10 @@ async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
         remaining = batch.count - len(batch.items)
         if entries[name]:
             skipped = name
-            start = _prefix_end(name)
+            start = prefix_end(name)
         else:
             skipped = b""
             start = name + b"\0"
-
-
-def _prefix_end(prefix: bytes) -> bytes:
-    """Return the first key after all keys with a prefix, or a zero byte if there is no upper bound."""
-    stem = prefix.rstrip(b"\xff")
-    if not stem:
-        return b"\0"
-    return stem[:-1] + bytes([stem[-1] + 1])
 
 
 async def _versions(client: aio.Client, key: bytes, revision: int) -> list[KeyValue]:

@@ -9,7 +9,6 @@ a write only if it could not connect.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import random
 import secrets
@@ -20,6 +19,7 @@ from typing import Final
 
 import httpx2
 
+from coord._system.files import replace_private
 from coord._wire.statuses import Refused
 from coord.server.api.v2.cluster import HttpError
 from coord.server.api.v2.keys import FORM_GROWTH, JSON, to_json
@@ -212,15 +212,8 @@ def _load(path: Path) -> tuple[int, list[str]]:
 
 def _save(path: Path, cluster_id: int, peer_urls: list[str]) -> None:
     """Replace the proxy's file atomically."""
-    files = RealFiles()
-    make_directories(files, path.parent)
-
-    new = path.with_suffix(".new")
-    new.unlink(missing_ok=True)
-    with contextlib.closing(files.create(new)) as file:
-        file.write([to_json({"ClusterID": f"{cluster_id:x}", "PeerURLs": peer_urls}).encode()])
-        file.sync()
-    files.rename(new, path)
+    make_directories(RealFiles(), path.parent)
+    replace_private(path, to_json({"ClusterID": f"{cluster_id:x}", "PeerURLs": peer_urls}).encode())
 
 
 class Proxy:
