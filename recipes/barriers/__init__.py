@@ -9,5 +9,5 @@ Start with `barrier.py`.
     latch            waiters are released when a count reaches zero
     event            a flag that can be set, cleared and waited for
     branches         lets simultaneous callers of a barrier or latch change its count without taking turns
-    confirmation     gives the parties of both barriers time to show that they are alive
+    confirmation     why and how the parties of both barriers show that they are alive, and the time that they get
 """

@@ -1,8 +1,14 @@
-"""The time that the parties of a barrier get to confirm that they are alive.
+"""How the parties of a barrier confirm that they are alive, and the time that they get for it.
 
 A dead party's key stays until its lease expires. If a supervisor restarts the party before that, it has two keys, and
 would count twice. Both barriers therefore open only after each party has written its key in response to the last
-arrival. That takes a few round trips, for which a short timeout leaves no time.
+arrival.
+
+They need different protocols, because a dead party means something else to each. In `barrier`, a round has fixed
+parties, so the last one asks all of them once, and the round breaks if one of them dies. In `double_barrier`, another
+party takes a dead one's place, so each arrival can form a new group, whose parties must then confirm again.
+
+Confirming takes a few round trips, for which a short timeout leaves no time. This module extends it for both.
 """
 
 from __future__ import annotations
@@ -19,13 +25,13 @@ CONFIRM_SECONDS: Final = 1.0
 
 def allow_time_to_confirm(retrier: Retrier, limit: WaitLimit) -> None:
     """Let a call wait for the confirmations, even if its timeout is about to end, or is 0."""
-    if retrier.deadline != limit.deadline:
+    if retrier.deadline_moved:
         return  # the deadline moves only once, so that a series of arrivals cannot prolong the call
 
     deadline = math.inf if limit.deadline is None else limit.deadline
     wait_until = retrier.backend.now() + CONFIRM_SECONDS
     if not limit.wait or deadline < wait_until:
-        retrier.deadline = wait_until
+        retrier.move_deadline(wait_until)
 
     # The requests that open the barrier follow the last confirmation, and need time too on a slow network. Those of a
     # non-blocking call keep their deadline, which is the client's timeout.
