@@ -56,3 +56,24 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
 
     assert take(events, 1) == [(LEFT, "a")]
     assert stored(client) == [], "nothing is left behind"
+
+
+def test_a_monitor_reports_a_member_that_is_replaced_under_its_id(client: coord.Client, other: coord.Client) -> None:
+    """The key of a crashed process still exists when its replacement joins, as after a quick restart."""
+    key = "coord/parties/workers/worker-1"
+    crashed = other.lease.grant(60).id
+    other.put(key, '{"metadata": {"run": "1"}}', lease=crashed)
+    events = client.monitor("workers").changes()
+
+    def next_event() -> tuple[str, str]:
+        event = next(events)
+        return event.kind.name, event.member.metadata["run"]
+
+    assert next_event() == ("JOINED", "1")
+    with other.party("workers").join({"run": "2"}, id="worker-1") as member:
+        assert [next_event(), next_event()] == [("VANISHED", "1"), ("JOINED", "2")]
+
+        other.lease.revoke(crashed)
+        member.update({"run": "3"})
+        assert next_event() == ("UPDATED", "3")
+    assert next_event() == ("LEFT", "3")
