@@ -150,7 +150,23 @@ def test_a_partitioner_warns_once_per_episode_and_takes_over_shards(
         take_over_after_refusals()
         take_over_after_refusals()
 
-    assert sum("have no owner" in message for message in caplog.messages) == 2
+    assert sum("cannot be claimed" in message for message in caplog.messages) == 2
+
+
+def test_the_other_members_take_the_shards_that_a_rejected_one_cannot_claim(
+    client: coord.Client, other: coord.Client, refusals: Refusals
+) -> None:
+    with client.partitioner("parts", 6) as rejected, other.partitioner("parts", 6) as healthy:
+        with other.partitioner("parts", 6) as leaving:
+            members = rejected, healthy, leaving
+            until(lambda: [len(member.owned) for member in members] == [2, 2, 2], "the shards are shared")
+            kept = dict(rejected.owned)
+            refusals.start()
+
+        until(lambda: len(healthy.owned) == 4, "the healthy member takes both free shards")
+        refusals.stop()
+        until(lambda: len(rejected.owned) == len(healthy.owned) == 3, "the first member gets its share again")
+        assert kept.items() <= rejected.owned.items()
 
 
 def test_a_subscriber_catches_up(client: coord.Client, other: coord.Client, refusals: Refusals) -> None:
