@@ -355,3 +355,28 @@ def test_polling_an_idle_subscription_sends_no_requests(client: DirectBackend) -
         with pytest.raises(WaitTimeout, match="no message"):
             subscription.receive(timeout=0)
         assert not client.requests
+
+
+@pytest.mark.parametrize("seconds_per_message", [0.001, 0.06, 2])
+def test_a_subscriber_catches_up_on_a_link_of_any_speed(sandbox: Sandbox, client: Any, seconds_per_message) -> None:
+    """A read times out unless its whole page arrives in time. The first three are lost anyway, as in an outage."""
+    sent = [str(number) for number in range(500)]
+    for text in sent:
+        Topic(client, "t").publish(text)
+
+    reader = sandbox.client()
+    commit = reader._commit
+
+    async def slow(request, *, deadline):
+        response = await commit(request, deadline=deadline)
+        arrives_at = reader.now() + seconds_per_message * len(response.range(1).items)
+        sandbox.clock.move_to(min(arrives_at, deadline))
+        if arrives_at > deadline:
+            raise CallTimeout("too slow")
+        return response
+
+    reader._commit = slow
+    reader.failures += [CallTimeout("down")] * 3
+    with Topic(reader, "t").subscribe(from_revision=0) as subscription:
+        assert [subscription.receive(timeout=60).text for _ in sent] == sent
+    assert seconds_per_message > 0.001 or len(reader.requests) < 20, "the pages must grow again"
