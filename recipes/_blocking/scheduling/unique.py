@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable
 from typing import ClassVar, Literal
 
@@ -116,7 +117,7 @@ class Unique(Guarded[UniqueGuard]):
     def _acquire(self, timeout: Timeout, caller: object = None) -> UniqueGuard:
         backend = self._client._backend
         by = describe_caller(self._client)
-        runs = UniqueRuns(backend, self._key)
+        runs = UniqueRuns(backend, self._key, time.time)
 
         entering = enter_unless_running(
             backend,

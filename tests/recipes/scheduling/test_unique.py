@@ -191,3 +191,49 @@ def test_wrong_arguments() -> None:
         Unique(client, "sync-{user}")(fails)
     with pytest.raises(NotOwner):
         Unique(client, "sync").__exit__(None, None, None)
+
+
+class Host:
+    """Runs a job with a period of 100 s. `skew` is the error of the wall clock for the next calls."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.sandbox = Sandbox()
+        self.skew = 0.0
+        monkeypatch.setattr("time.time", lambda: 1e9 + self.sandbox.clock.now() + self.skew)
+        self.began = self.sandbox.clock.now()
+        assert self.runs_at(0)
+
+    def job(self, **options) -> Unique:
+        self.client = self.sandbox.client()
+        return Unique(self.client, "sync", period=100, **options)
+
+    def runs_at(self, second: float) -> bool:
+        self.sandbox.clock.move_to(self.began + second)
+        self.sandbox.server.expire()
+        return bool(self.job().run(lambda: True))
+
+
+@pytest.mark.parametrize(
+    ("restart", "skew", "due"),
+    [(True, 0, 100), (True, 20, 80), (True, -20, 120), (True, -3600, 160), (False, 3600, 100), (False, -3600, 100)],
+)
+def test_the_callers_clock_ends_a_period_only_after_a_restart(monkeypatch, restart, skew, due) -> None:
+    """The restart at 60 s starts the period's lease again. However far behind a clock is, that lease still ends it."""
+    host = Host(monkeypatch)
+    assert not host.runs_at(60)
+    if restart:
+        host.sandbox.server.restart()
+
+    host.skew = skew
+    assert not host.runs_at(due - 0.5)
+    assert host.runs_at(due + 3)
+
+
+def test_a_waiting_caller_runs_on_time_after_a_restart(monkeypatch) -> None:
+    host = Host(monkeypatch)
+    assert not host.runs_at(60)
+    host.sandbox.server.restart()
+
+    with pytest.raises(LockTimeout):
+        host.job(on_conflict="wait", timeout=10).run(fails)
+    assert host.job(on_conflict="wait").run(host.sandbox.clock.now) - host.began == pytest.approx(100, abs=0.01)
