@@ -227,3 +227,37 @@ def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:
     client.while_waiting.append(lambda: client.sandbox.server.txn(Txn(then=(Delete(STEP, STEP + b"~"),))))
     with pytest.raises(LeaseLost, match="was deleted"):
         Barrier(client, "step", parties=2).wait()
+
+
+def test_a_barrier_leaves_a_key_only_while_it_is_in_use_or_broken() -> None:
+    sandbox = Sandbox()
+
+    def keys_a_minute_later() -> list[bytes]:
+        for _ in range(60):
+            sandbox.clock.advance(1)
+            for client in sandbox.clients:
+                client.keep()
+            sandbox.server.expire()
+        return sandbox.server.keys(b"coord/cyclic-barriers/")
+
+    def arrive() -> Party:
+        party = Party(sandbox)
+        party.start(AsyncBarrier(party, "step", 2).wait())
+        return party
+
+    def complete_round(first: Party) -> list[object]:
+        parties = [first, arrive()]
+        for party in parties * 3:
+            if party.outcome == WAITS:
+                party.resume()
+        return [party.outcome for party in parties]
+
+    assert complete_round(arrive()) == [0, 1]
+    waiting = arrive()
+    assert len(keys_a_minute_later()) == 2
+    assert complete_round(waiting) == [0, 1]
+    assert keys_a_minute_later() == []
+
+    assert complete_round(arrive()) == [0, 1]
+    Barrier(sandbox.client(), "step", 2).abort()
+    assert len(keys_a_minute_later()) == 1
