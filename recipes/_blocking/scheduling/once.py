@@ -15,7 +15,7 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import AlreadyDone, AlreadyRunning
-from coord.recipes._base.ownership.owner import describe_caller
+from coord.recipes._base.ownership.owner import describe_contender
 from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes._base.timeouts import acquire_options
 from coord.recipes._blocking._base.ownership.contended import Guarded
@@ -161,11 +161,11 @@ class Once(Guarded[OnceGuard]):
         """
         limit = self._client.timeout if timeout is DEFAULT else timeout
         options = acquire_options(self._client._backend, self._ttl, limit)
-        run_blocking(self._job().reset(describe_caller(self._client), options))
+        run_blocking(self._job().reset(describe_contender(self._client), options))
 
     def _acquire(self, timeout: Timeout, caller: object = None) -> OnceGuard:
         job = self._job()
-        by = describe_caller(self._client)
+        by = describe_contender(self._client)
 
         entering = enter_unless_running(
             self._client._backend,

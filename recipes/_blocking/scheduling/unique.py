@@ -13,7 +13,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
 from coord.errors import AlreadyDone, AlreadyRunning
-from coord.recipes._base.ownership.owner import describe_caller
+from coord.recipes._base.ownership.owner import describe_contender
 from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._blocking._base.ownership.contended import Guarded
 from coord.recipes._blocking._base.ownership.guard import Guard
@@ -116,7 +116,7 @@ class Unique(Guarded[UniqueGuard]):
 
     def _acquire(self, timeout: Timeout, caller: object = None) -> UniqueGuard:
         backend = self._client._backend
-        by = describe_caller(self._client)
+        by = describe_contender(self._client)
         runs = UniqueRuns(backend, self._key, time.time)
 
         entering = enter_unless_running(

@@ -7,7 +7,10 @@ starts a thread and returns a function that waits for its result.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import threading
+
+import pytest
 
 import coord
 from coord.errors import LockTimeout
@@ -112,3 +115,51 @@ async def test_a_leader_task_that_waits_for_itself_is_a_deadlock(
 
     assert len({wait.waiter.owner.task for wait in graph.waits()}) == 2
     assert len(graph.cycles()) == 1
+
+
+def cycles_while_waiting(client: coord.Client, held: coord.Guard, acquire_again) -> int:
+    """Call `acquire_again`, which waits for the lock "report". Count the deadlocks, and then release `held`."""
+
+    def count_and_release() -> int:
+        until(lambda: len(client.lock("report").contenders()) == 2, "the second call waits")
+        cycles = client.lock_graph().cycles()
+        held.release()
+        return len(cycles)
+
+    count = in_thread(count_and_release)
+    acquire_again().release()
+    return count()
+
+
+@pytest.mark.parametrize(("new_context", "deadlocks"), [(True, 0), (False, 1)])
+def test_two_calls_on_one_thread_of_a_pool_are_not_a_deadlock(
+    client: coord.Client, other: coord.Client, new_context: bool, deadlocks: int
+) -> None:
+    """The pools of AnyIO and asyncio run each call in a copy of its caller's context."""
+    first = contextvars.Context()
+    second = contextvars.Context() if new_context else first
+
+    held = first.run(client.lock("report").acquire)
+    assert cycles_while_waiting(client, held, lambda: second.run(other.lock("report").acquire)) == deadlocks
+
+
+async def test_a_restarted_container_that_waits_for_its_old_lock_is_not_a_deadlock(
+    endpoint: str, prefix: bytes, client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both processes have the same host name, PID and task. Only what each draws at random as it starts differs."""
+    async with (
+        coord.aio.connect(endpoint, namespace=prefix) as old,
+        coord.aio.connect(endpoint, namespace=prefix) as new,
+    ):
+        held = await old.lock("report").acquire()
+        monkeypatch.setattr("coord.recipes._base.ownership.owner._process_scope", "restarted")
+
+        async def cycles() -> list:
+            await asyncio.to_thread(until, lambda: len(client.lock("report").contenders()) == 2, "it waits")
+            graph = await new.lock_graph()
+            await held.release()
+            return graph.cycles()
+
+        found = asyncio.create_task(cycles())
+        async with new.lock("report"):
+            assert await found == []
