@@ -378,7 +378,7 @@ def test_the_stored_owner_is_json() -> None:
     held = Lock(sandbox.client(), "stock").acquire()
 
     stored = sandbox.server.range(Get(held.key)).items[0].value
-    assert set(json.loads(stored)) == {"host", "pid", "task", "since", "client"}
+    assert set(json.loads(stored)) == {"host", "pid", "task", "since", "client", "scope"}
 
 
 # --- the errors of a failed acquisition
