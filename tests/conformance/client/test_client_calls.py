@@ -326,6 +326,10 @@ def test_hash(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
 def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
     server = fresh_server("--quota-backend-bytes=200000", "--auto-compaction-retention=0")  # the alarm stays
     with api.connect(server.endpoint) as client:
+        recipes = [lambda: client.queue("mail").put("x"), client.counter("visits").add]
+        for write in recipes:
+            api.run(write())
+
         # Write until the quota is exceeded.
         refused = None
         for number in range(2000):
@@ -335,11 +339,16 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
                 refused = error
                 break
         assert refused is not None
-        assert refused.outcome_known
+        assert not refused.outcome_known  # etcd applies a write that is in flight when it reaches its quota
 
         with pytest.raises(SpaceExceeded):
             api.run(client.session(ttl=7, timeout=None))  # a prerequisite for locks and registrations
         assert api.run(client.get("k0")) is not None
+
+        # A program that retries after `OutcomeUnknown` would do so for ever.
+        for write in recipes:
+            with pytest.raises(SpaceExceeded):
+                api.run(write())
 
         (alarm,) = api.run(client.maintenance.alarms())
         assert alarm.kind == "NOSPACE"
