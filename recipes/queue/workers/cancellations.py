@@ -11,7 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from coord._backend.backend import Backend, Watching, WatchTarget
+from coord._backend.backend import Backend
+from coord._backend.watching import Watching, WatchTarget
 from coord._core.keys import as_text
 from coord.errors import CoordError
 from coord.recipes.queue.storage import QueueKeys

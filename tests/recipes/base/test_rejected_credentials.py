@@ -210,7 +210,7 @@ def test_following_the_history_replaces_a_refused_watch(
     with closing(parts):
         next(parts)
         with monkeypatch.context() as patch:
-            patch.setattr("coord._backend.backend.Watching.next", fail_for_good)
+            patch.setattr("coord._backend.watching.Watching.next", fail_for_good)
             next(parts)
 
         with other.lock("stock"):
@@ -265,5 +265,5 @@ def test_a_leader_keeps_its_term_if_its_watch_cannot_be_opened(
         leader = next(roles).leader
         assert leader is not None
 
-        monkeypatch.setattr("coord._backend.backend.Watching.next", refuse)
+        monkeypatch.setattr("coord._backend.watching.Watching.next", refuse)
         assert next(roles).leader is leader

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from coord._backend.backend import CLEANUP_SECONDS
+from coord._backend.waits import CLEANUP_SECONDS
 from coord.errors import LeadershipLost, LockLost, OutcomeUnknown
 from coord.ops import Delete, Txn
 from coord.recipes._base.ownership.guard import GuardBase

@@ -6,7 +6,7 @@ import contextlib
 import sys
 from collections.abc import Iterable
 
-from coord._backend.backend import WatchTarget
+from coord._backend.watching import WatchTarget
 from coord._core.model import KeyValue, RangeResult
 from coord.ops import Attribute, Compare, Get, Relation, Txn, exists
 from coord.recipes._base.retry import Retrier

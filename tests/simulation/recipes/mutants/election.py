@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from coord._backend.backend import WatchTarget
+from coord._backend.watching import WatchTarget
 from coord._core.model import EventKind
 from coord.errors import Compacted
 from coord.ops import Get
