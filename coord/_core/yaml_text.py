@@ -17,8 +17,10 @@ _QUOTED: Final = re.compile(
 )
 
 
-def parse_yaml(content: bytes) -> Any:
+def parse_yaml(content: bytes, loader: Any = None) -> Any:
     """Return the value of a YAML document. PyYAML takes the encoding from a byte order mark.
+
+    `loader` is a subclass of PyYAML's `SafeLoader`, which is the default.
 
     Raises:
         ValueError: If the syntax or a value is invalid. It quotes at most one punctuation mark of the document.
@@ -27,7 +29,7 @@ def parse_yaml(content: bytes) -> Any:
     import yaml
 
     try:
-        return yaml.safe_load(content)
+        return yaml.load(content, loader or yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
         parts = [(error.context, error.context_mark), (error.problem, error.problem_mark)]
         reason = ": ".join(_without_quoted_text(text) + _position(mark) for text, mark in parts if text)

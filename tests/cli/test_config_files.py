@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 import coord
 from coord.cli.main import main
 from coord.recipes.config.reading.encoding import json_or_text
-from coord.recipes.config.reading.sources import load_file
+from coord.recipes.config.reading.files import load_file
 
 TEXTS = st.text(max_size=4) | st.sampled_from(["1.10", "1234", "null", "false", "NO", "22:30", "[1]", '"a"', "<<"])
 NAMES = TEXTS.filter(lambda name: name and "/" not in name)

@@ -1,0 +1,67 @@
+"""The limits of a configuration file. Each check raises `ValueError`, and its time and memory are bounded."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+MAX_BYTES: Final = 4_000_000
+MAX_VALUES: Final = 100_000
+MAX_DEPTH: Final = 50
+
+MAX_CHARACTERS: Final = 20_000_000
+"""The total length of the paths and strings. A short file can repeat a long one, in an alias or as a section's name."""
+
+TOO_MANY_VALUES: Final = f"the file has more than {MAX_VALUES:,} values, counting each use of a YAML alias"
+TOO_DEEP: Final = f"the file is nested more than {MAX_DEPTH} levels deep"
+
+_DEEP_TOML_KEY: Final = re.compile(
+    rf"""
+    (?: ^ | [\[{{,] ) [ \t]*+
+    (?: (?: [\w-]++ | "(?: [^"\\\n] | \\. )*+" | '[^'\n]*+' ) [ \t]*+ \. [ \t]*+ ){{{MAX_DEPTH}}}
+    """,
+    re.VERBOSE | re.MULTILINE,
+)
+
+
+def check_size(content: bytes) -> None:
+    """Check the bytes of a file."""
+    if len(content) > MAX_BYTES:
+        raise ValueError(f"the file is larger than {MAX_BYTES // 1_000_000} MB")
+
+
+def check_toml_keys(text: str) -> None:
+    """Check the depth of dotted keys before they are parsed, which takes tomllib quadratic time and memory."""
+    if _DEEP_TOML_KEY.search(text):
+        raise ValueError(TOO_DEEP)
+
+
+def check_document(document: Any) -> None:
+    """Check a parsed document, as if each alias were written out."""
+    values = 0
+    characters = 0
+
+    def visit(value: Any, depth: int, path_length: int) -> None:
+        nonlocal values, characters
+        if depth > MAX_DEPTH:
+            raise ValueError(TOO_DEEP)
+
+        if isinstance(value, dict):
+            values += len(value)
+            for name, entry in value.items():
+                entry_path_length = path_length + len(str(name))
+                characters += entry_path_length
+                visit(entry, depth + 1, entry_path_length)
+        elif isinstance(value, list | tuple | set):
+            values += len(value)
+            for element in value:
+                visit(element, depth + 1, 0)  # the items of a list have no paths
+        elif isinstance(value, str | bytes):
+            characters += len(value)
+
+        if values > MAX_VALUES:
+            raise ValueError(TOO_MANY_VALUES)
+        if characters > MAX_CHARACTERS:
+            raise ValueError(f"the paths and values of the file add up to more than {MAX_CHARACTERS:,} characters")
+
+    visit(document, 0, 0)
