@@ -79,7 +79,7 @@ def ui(
 
         token = None
         if token_file is not None:
-            token = token_file.read_text("utf-8", "replace").strip()
+            token = token_file.read_text("utf-8-sig", "replace").strip()
         own_host = f"[{bound}]" if bound.version == 6 else str(bound)
         console = Console(
             endpoints,

@@ -74,7 +74,7 @@ def test_only_a_changed_password_is_sent_during_the_pause(
             with pytest.raises(AuthenticationFailed):
                 api.run(client.get("stock"))
 
-        file.write_text("new")
+        file.write_text("new\r\n", "utf-8-sig")  # as an editor on Windows may save it
         api.run(client.get("stock"))
 
         assert sent == ["old", "typo", "new"]

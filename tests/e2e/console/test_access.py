@@ -190,7 +190,7 @@ def test_the_deployed_console_needs_a_token_file_and_users(store, tmp_path, caps
     assert deployment["spec"]["template"]["spec"]["containers"][0]["args"][:-1] == command
     assert all(port.startswith("127.0.0.1:") for port in service["ports"])
 
-    (tmp_path / "token").write_text(TOKEN + "\n")
+    (tmp_path / "token").write_text(TOKEN + "\n", "utf-8-sig")  # a byte order mark is not part of the token
     arguments = [f"--endpoints={store.endpoints[0]}", *command, "--port=0", f"--token-file={tmp_path}/token"]
 
     # It refuses to start without the token file, and then because the cluster has no users.
