@@ -157,3 +157,24 @@ def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Pa
     with config(client, cache_file=file) as opened:
         assert opened.current == Settings()
         assert opened.error is None
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_only_the_history_shows_that_a_missed_removal_was_meant(client: Client, is_recorded: bool) -> None:
+    """The follower reads the store again, as in a forked worker, and finds that the last values are gone."""
+    writer = config(client)
+    writer.update({"level": DEFAULT, "name": DEFAULT})  # this entry is empty too, but older than the process's state
+    client.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"5"),)))
+
+    with config(client) as opened:
+        if is_recorded:
+            writer.update({"level": DEFAULT})
+        else:
+            client.sandbox.server.txn(Txn(then=(Delete(b"/app/level"),)))
+
+        following: Any = opened._following
+        following.follower.close()
+        catch_up(opened)
+
+        assert opened.current.level == (0 if is_recorded else 5)
+        assert opened.kept == ({} if is_recorded else {"level": "5"})
