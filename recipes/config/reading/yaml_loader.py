@@ -52,9 +52,12 @@ class Loader(yaml.SafeLoader):
                 continue
 
             first = first_values.setdefault((key.tag, key.value), value)
-            if first is not value and self.construct_object(first, True) != self.construct_object(value, True):
+            if first is not value and self._differ(first, value):
                 raise yaml.MarkedYAMLError(problem=f"the key {key.value} is repeated", problem_mark=key.start_mark)
         return node
+
+    def _differ(self, one: yaml.Node, other: yaml.Node) -> bool:
+        return bool(self.construct_object(one, deep=True) != self.construct_object(other, deep=True))
 
 
 class SpellingLoader(Loader):

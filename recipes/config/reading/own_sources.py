@@ -1,0 +1,62 @@
+"""Asks a class of pydantic-settings what it reads from its own sources, such as environment variables and files."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from coord.recipes.config.model.nodes import Record, find_field
+from coord.recipes.config.model.paths import nest, parent_paths
+from coord.recipes.config.model.settings_classes import is_settings
+from coord.recipes.config.model.values import value_at
+from coord.recipes.config.reading.flattening import flatten, with_names
+
+
+class OwnSources:
+    """What the settings classes in a model read. Each class is asked at most once, and only if it matters."""
+
+    def __init__(self, schema: Record) -> None:
+        self._schema = schema
+        self._trees: dict[str, dict[str, Any]] = {}
+
+    def values_at(self, path: str) -> list[Any]:
+        """Return the values that the classes around a field read for it."""
+        found = [value_at(self.read_by(parent), path.removeprefix(parent + "/")) for parent in parent_paths(path)]
+        found.append(value_at(self.read_by(""), path))
+        return [value for value in found if value is not None]
+
+    def read_by(self, path: str) -> dict[str, Any]:
+        """Return the nested values that the class at a path reads, if it is a settings class. "" is the model."""
+        if path not in self._trees:
+            node = find_field(self._schema, path) if path else self._schema
+            self._trees[path] = _read(node) if isinstance(node, Record) and is_settings(node.kind) else {}
+        return self._trees[path]
+
+
+def _read(record: Record) -> dict[str, Any]:
+    with suppress(Exception):  # a source may raise anything, and does so again when the model is built
+        try:
+            _collecting_variant(record.kind)()
+        except _CollectedError as collected:
+            values = flatten(collected.args[0], record, lambda _: None)
+            return nest(with_names(values, record))
+    return {}
+
+
+class _CollectedError(Exception):
+    """Carries the input of a settings class out of its constructor, before any of it is validated."""
+
+
+@lru_cache(maxsize=64)
+def _collecting_variant(kind: Any) -> Any:
+    from pydantic import model_validator
+
+    class Collecting(kind):  # type: ignore[misc]  # checkers refuse a variable as a base class
+        @model_validator(mode="before")  # that of a subclass runs first
+        @classmethod
+        def _collect_for_coord(cls, values: Any) -> Any:
+            raise _CollectedError(values)
+
+    Collecting.__name__ = kind.__name__  # a custom source may choose its file by that name
+    return Collecting

@@ -1,0 +1,144 @@
+"""Changing one setting changes no other, and a change that would have no effect is refused."""
+
+import itertools
+import re
+import secrets
+from dataclasses import dataclass, field
+from typing import Annotated
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model
+from pydantic_settings import BaseSettings
+
+import coord
+from coord.errors import ConfigInvalid, UsageError
+
+pytestmark = pytest.mark.usefixtures("coord_client")
+
+
+class Db(BaseModel, frozen=True, extra="forbid"):
+    host: str = "localhost"
+    port: int = 5432
+    timeout: Annotated[int, AfterValidator(lambda seconds: seconds * 1000)] = 5000
+
+
+class Production(Db, frozen=True):
+    host: str = "primary"
+    replicas: int = 2
+
+
+@dataclass
+class WithField:
+    db: Db = Field(default=Db(host="primary"))
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "port"),
+    [
+        pytest.param(create_model("Model", db=(Db, Production())), {"db/port": "1"}, 1, id="a subclass"),
+        pytest.param(WithField, {"db/port": "1"}, 1, id="Field in a dataclass"),
+        pytest.param(create_model("Model", db=(Db, Db(host="primary"))), {"db": "{}"}, 5432, id="an empty object"),
+    ],
+)
+def test_a_nested_model_keeps_the_rest_of_its_default(model, stored, port):
+    db = coord.config("/app/", model).update_stored(stored).new.db
+
+    assert (db.host, db.port, db.timeout) == ("primary", port, 5000)
+
+
+@dataclass
+class Signer:
+    key: bytes = field(default_factory=secrets.token_bytes)
+    rounds: int = 1
+
+
+class Cookies(BaseModel, frozen=True):
+    level: str = "info"
+    key: SecretStr = Field(default_factory=lambda: SecretStr(secrets.token_hex()))
+    derived: str = Field(default_factory=lambda data: data["key"].get_secret_value() + data["level"])
+    signer: Signer = Field(default_factory=lambda: Signer(rounds=2))
+
+
+@pytest.mark.parametrize("change", [{"level": "debug"}, {"signer/rounds": 3}, lambda _: {"level": "debug"}])
+def test_a_random_default_is_drawn_once(change):
+    with coord.config("/app/", Cookies) as config:
+        first = config.current
+        config.update(change)
+
+        now = config.current
+        assert (now.key, now.signer.key) == (first.key, first.signer.key)
+        assert now.derived == first.key.get_secret_value() + now.level
+        assert "key" not in now.model_fields_set
+
+
+def test_a_random_default_returns_once_its_stored_value_is_removed():
+    with coord.config("/app/", Cookies) as config:
+        first = config.current.key
+
+        assert config.update({"key": "plum"}).new.key == SecretStr("plum")
+        assert config.update({"key": coord.DEFAULT}).new.key == first
+
+
+def test_a_variable_overrides_a_random_default_in_a_dataclass(monkeypatch):
+    class Settings(BaseSettings, env_prefix="DRAW_", env_nested_delimiter="__"):
+        level: str = "info"
+        signer: Signer = Field(default_factory=Signer)
+
+    with coord.config("/app/", Settings) as config:
+        monkeypatch.setenv("DRAW_SIGNER__KEY", "plum")
+        assert config.update({"level": "debug"}).new.signer.key == b"plum"
+
+
+def test_a_counting_default_advances():
+    numbers = itertools.count()
+    model = create_model("Model", level=(str, ""), generation=(int, Field(default_factory=lambda: next(numbers))))
+
+    with coord.config("/app/", model) as config:
+        first = config.current.generation
+        assert config.update({"level": "debug"}).new.generation > first
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [re.compile("plum", re.IGNORECASE), re.compile("(?s)a b  # (", re.VERBOSE | re.ASCII), re.compile("(?m)^plum")],
+)
+def test_a_default_pattern_keeps_its_flags(pattern):
+    model = create_model("Model", words=(re.Pattern[str], ...))
+
+    with coord.config("/app/", model, defaults={"words": pattern}) as config:
+        assert config.current.words.flags == pattern.flags
+
+
+@pytest.mark.parametrize("path", ["retries/429", "retries/429/delay", "retries/by_host/1"])
+def test_a_path_cannot_compete_with_an_integer_key(tmp_path, path):
+    file = tmp_path / "app.yaml"
+    file.write_text("retries: {429: 1, by_host: {1: 1}}")
+
+    with coord.config("/app/", file=file) as config:
+        with pytest.raises(ConfigInvalid, match="key is a number"):
+            config.update({path: 2})
+
+        config.update({"retries/503": 2})
+        config.update({"retries": {}})  # this hides the entries of the file
+        assert config.update({path: 2}).fields == (path,)
+
+
+@dataclass(eq=False)
+class Host:
+    port: int = 1
+
+
+@dataclass
+class Hosts:
+    hosts: list[Host] = field(default_factory=lambda: [Host()])
+
+
+def test_a_change_to_an_object_without_equality_is_not_lost():
+    def in_place(current):
+        current.hosts[0].port = 2
+        return current
+
+    config = coord.config("/app/", Hosts)
+    assert not config.update(lambda current: current).fields
+    with pytest.raises(UsageError, match="hosts"):
+        config.update(in_place)
