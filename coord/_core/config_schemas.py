@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import operator
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import blake2b
@@ -13,6 +14,9 @@ from urllib.parse import unquote_to_bytes
 from coord._core.model import KeyValue
 
 SCHEMAS: Final = b"coord/config-schemas/"
+
+LASTING_SECRETS: Final = "secrets-"
+"""How the name of a schema begins if it has only the secret fields of a model, and no lease."""
 
 _HISTORY: Final = b"coord/config/"
 _MAX_SCHEMAS: Final = 1000
@@ -36,12 +40,14 @@ class SchemaIndex:
     """The schemas that have been seen. They are kept after their processes end, so a secret stays marked.
 
     Args:
-        limit: How many schemas to keep, or None for all. The oldest are forgotten first.
+        limit: How many schemas to keep, or None for all. The oldest are forgotten first. The lasting lists of secrets
+            are always kept, and do not count.
     """
 
     def __init__(self, limit: int | None = _MAX_SCHEMAS) -> None:
         self._limit = limit
         self._schemas: dict[bytes, _Published] = {}
+        self._forgettable: deque[bytes] = deque()  # their keys, oldest first
 
     def __contains__(self, schema_key: bytes) -> bool:
         return schema_key in self._schemas
@@ -51,11 +57,18 @@ class SchemaIndex:
         if not item.key.startswith(SCHEMAS):
             return
 
-        with suppress(*_MALFORMED):
+        try:
             schema = json.loads(item.value)
-            self._schemas[item.key] = _Published(_prefix_in(item.key, SCHEMAS), schema, _has_secret(schema))
-        if self._limit is not None and len(self._schemas) > self._limit:
-            del self._schemas[next(iter(self._schemas))]
+        except _MALFORMED:
+            return
+
+        is_lasting = item.key.rpartition(b"/")[2].startswith(LASTING_SECRETS.encode())
+        if item.key not in self._schemas and not is_lasting:
+            self._forgettable.append(item.key)
+        self._schemas[item.key] = _Published(_prefix_in(item.key, SCHEMAS), schema, _has_secret(schema))
+
+        if self._limit is not None and len(self._forgettable) > self._limit:
+            del self._schemas[self._forgettable.popleft()]
 
     def knows(self, key: bytes) -> bool:
         """Return whether any schema describes the value of a key."""
@@ -130,6 +143,20 @@ def _field(schema: Any, path: str) -> Any:
         schema = parent.get("properties", {}).get(declared_name, entry)
 
     return schema
+
+
+def only_secrets(schema: Any) -> Any:
+    """Return a schema without its plain fields and its descriptions, or None if it has no secret."""
+    if not _has_secret(schema):
+        return None
+
+    kept = {name: part for name, part in schema.items() if name not in ("description", "required")}
+    if "anyOf" in schema:
+        kept["anyOf"] = [only_secrets(choice) or choice for choice in schema["anyOf"]]
+    if "properties" in schema:
+        fields = {name: only_secrets(field) for name, field in schema["properties"].items()}
+        kept["properties"] = {name: field for name, field in fields.items() if field}
+    return kept
 
 
 def _has_secret(schema: Any) -> bool:

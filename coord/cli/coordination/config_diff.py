@@ -13,7 +13,7 @@ from coord.cli import output
 from coord.cli.coordination import config_status
 from coord.errors import PermissionDenied
 from coord.recipes.config.history import ConfigDifference
-from coord.recipes.config.reports import schema_key, schemas_of
+from coord.recipes.config.keys import schema_key, schemas_of
 
 Withheld = Literal["secret", "hidden"]
 """Why a value is not printed: a running process declares it secret, or it could be secret."""

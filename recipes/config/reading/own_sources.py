@@ -13,6 +13,12 @@ from coord.recipes.config.model.values import value_at
 from coord.recipes.config.reading.flattening import flatten, with_names
 
 
+def has_own_sources(record: Record) -> bool:
+    """Return whether a model, or one that is nested in it, is a settings class."""
+    nested = (node for node in record.fields.values() if isinstance(node, Record))
+    return is_settings(record.kind) or any(map(has_own_sources, nested))
+
+
 class OwnSources:
     """What the settings classes in a model read. Each class is asked at most once, and only if it matters."""
 

@@ -26,10 +26,11 @@ class Loader(yaml.SafeLoader):
     def compose_node(self, parent: Any, index: Any) -> Any:
         """Read a key or a value, and count the values that it stands for."""
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]  # the stubs have no types for it
+        is_alias = isinstance(event, yaml.AliasEvent)
         before = self._values
         node: Any = super().compose_node(parent, index)
 
-        if not isinstance(event, yaml.AliasEvent):
+        if not is_alias:
             self._values_in[node] = self._values - before
         elif node in self._values_in:
             self._values += self._values_in[node]

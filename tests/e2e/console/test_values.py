@@ -197,3 +197,12 @@ def test_a_secret_is_recognized_under_its_alias(coord_client):
             index.add(item)
 
     assert index.is_secret(b"/app/apiKey")
+
+
+def test_the_lasting_secrets_are_never_forgotten():
+    schema = b'{"properties": {"password": {"writeOnly": true}}}'
+    index = SchemaIndex(limit=1)
+    for name in (b"a%2F/secrets-01", b"b%2F/secrets-01", b"c%2F/01", b"d%2F/last"):
+        index.add(coord.KeyValue(SCHEMAS + name, schema))
+
+    assert [index.is_secret(b"%c/password" % prefix) for prefix in b"abcd"] == [True, True, False, True]

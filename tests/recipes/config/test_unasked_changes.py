@@ -29,7 +29,7 @@ class Production(Db, frozen=True):
 
 @dataclass
 class WithField:
-    db: Db = Field(default=Db(host="primary"))
+    db: Db = Field(default=Db(host="primary"))  # noqa: RUF009 - pydantic reads it
 
 
 @pytest.mark.parametrize(

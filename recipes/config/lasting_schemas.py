@@ -1,0 +1,54 @@
+"""Stores a schema without a lease, for commands that run while no process does. Neither key makes them refuse a value.
+
+``last`` has the whole schema of the process that started last, and tells which fields are text. ``secrets-<digest>``
+has only the secret fields, so that the schema of another release or program cannot take their mark away. Keeping the
+whole schema of each release would instead declare the former name of a password as plain.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from coord._backend.backend import Backend
+from coord._core.config_schemas import LASTING_SECRETS, only_secrets
+from coord.ops import Get
+from coord.recipes._base.records import encode_json
+from coord.recipes._base.retry import Retrier, retry_forever
+from coord.recipes.config.json_schema import JsonSchema
+from coord.recipes.config.keys import schema_key
+from coord.recipes.config.published import parse_schema, schema_detail, schema_digest
+
+LAST: Final = "last"
+
+
+async def store_lasting_schemas(backend: Backend, prefix: bytes, schema: JsonSchema) -> None:
+    """Write the keys that are missing or differ. Wait for as long as the server is unreachable.
+
+    Raises:
+        RequestRefused: If the server refuses a request.
+    """
+    documents = {}
+    if secret_fields := only_secrets(schema):
+        documents[LASTING_SECRETS + schema_digest(encode_json(secret_fields))] = secret_fields
+    documents[LAST] = schema
+
+    async def store() -> None:
+        retrier = Retrier(backend, None)
+        for name, document in documents.items():
+            key = schema_key(prefix, name)
+            stored = (await retrier.read(Get(key))).first
+            if stored is None or _replaces(document, parse_schema(stored)):
+                await retrier.swap(key, stored, encode_json(document))  # if it fails, a later process has written it
+
+    await retry_forever(backend, "publishing the schema", store)
+
+
+async def read_last_schema(retrier: Retrier, prefix: bytes) -> Any:
+    """Read the schema of the process that started last, even if it has ended. Return None if there is none."""
+    item = (await retrier.read(Get(schema_key(prefix, LAST)))).first
+    return None if item is None else parse_schema(item)
+
+
+def _replaces(schema: JsonSchema, stored: Any) -> bool:
+    """Return whether a schema is to be written. That of a script without the model would only erase the types."""
+    return schema != stored and (schema_detail(schema) or 0) >= (schema_detail(stored) or 0)
