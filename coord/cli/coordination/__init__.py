@@ -14,7 +14,9 @@ The modules::
     services         coord register and coord services
     health_checks    the HTTP, TCP and shell checks of coord register
     config           coord config
-    config_diff      the differences that it prints, without secrets
-    config_files     its YAML, JSON and TOML documents
+    config_apply     the values that it stores for a file
+    config_diff      the differences that it prints
+    config_files     the YAML, JSON and TOML documents that it exports
+    config_secrets   which values it leaves out
     config_status    which processes have applied a change, and its option --wait
 """

@@ -25,6 +25,8 @@ from typing_extensions import TypeAliasType, TypedDict
 import coord
 from coord._core.config_schemas import SCHEMAS
 from tests.e2e.console.pages import loaded, mounted
+from tests.support.cli import run_cli
+from tests.support.configs import run_once
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -115,6 +117,63 @@ def test_no_response_contains_a_secret(store, secret):
         with mounted(store) as browser:
             assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
             assert "harmless" in loaded(browser, "config?name=/app/")
+
+
+def test_a_secret_stays_hidden_while_the_application_is_down(store, capsys, tmp_path):
+    """Nothing that can show a value of a configuration shows the secret, unless it is asked to."""
+    config = store.config("/app/")
+    first = config.update_stored({"password": "hunter2-old", "level": "harmless-old"}).revision
+    config.update_stored({"password": "hunter2", "level": "harmless"})
+    run_once(store, create_model("Settings", password=(SecretStr, ...), level=(str, ...)))
+
+    # The console also learns from the server's recent past, which has the schema that was on a lease.
+    store.compact(store.put("other", "1").header.revision)
+    config.update_stored({"password": "hunter2-new"})
+
+    def printed(*words):
+        result = run_cli(capsys, "--endpoints", store.endpoints[0], *words)
+        assert result.code == 0, result.err
+        return result.out + result.err
+
+    file = tmp_path / "app.yaml"
+    file.write_text("password: hunter2-file")
+    listings = [["get", "/app/"], ["get", "/app/", "-w", "json"], ["history", "/app/", "-w", "json"]]
+    listings += [["export", "/app/", "--format", name] for name in ("yaml", "json", "toml")]
+    for words in listings:
+        assert "harmless" in printed("config", *words)
+        assert "hunter2" not in printed("config", *words)
+        assert "hunter2" in printed("config", *words, "--show-secrets")
+    assert printed("config", "get", "/app/", "password") == "hunter2-new\n"
+
+    others = [
+        ["config", "diff", "/app/", str(first), "--show-values"],
+        ["config", "apply", "/app/", str(file), "--dry-run", "--show-values"],
+        ["config", "apply", "/app/", str(file)],
+        ["config", "set", "/app/", "password=hunter2-set"],
+        ["config", "rollback", "/app/", str(first)],
+        ["config", "history", "/app/"],
+        ["config", "status", "/app/"],
+        ["config", "list"],
+        ["history"],
+    ]
+    for words in others:
+        assert "hunter2" not in printed(*words) + printed(*words, "-w", "json"), words
+
+    entry = store.range("coord/config/", prefix=True).items[-1].name
+    pages = [
+        "",
+        "tail",
+        "history",
+        "configs",
+        "config?name=/app/",
+        "keys?key=/app/password",
+        f"keys?key={quote(entry)}",
+    ]
+    pages.append(f"actions/rollback?name=/app/&to={config.history()[1].revision}")
+    pages += [f"actions/{action}?name=/app/&field=password" for action in ("edit-field", "save-field")]
+    with mounted(store) as browser:
+        assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
+        assert "harmless" in loaded(browser, "config?name=/app/")
 
 
 @pytest.mark.parametrize(("default", "shown"), [(SecretStr(""), False), ("", True)])
