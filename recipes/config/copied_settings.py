@@ -7,7 +7,7 @@ model, every dictionary is one. A map that a model declares belongs to the secti
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -82,13 +82,16 @@ def _repeated_in_copies(received: Any, requested: Mapping[str, Any], schema: Rec
     fields_beside = {(found.name, str(found.value)): found.section_fields for found in wanted}
     return [
         found
-        for found in _single_values(_Found("", Place(), frozenset(), received), schema)
+        for found in _single_values(_Found("", Place(), frozenset(), received), schema, only=tree)
         if found.place.is_given and found.section_fields <= fields_beside.get((found.name, str(found.value)), set())
     ]
 
 
-def _single_values(outer: _Found, schema: Record) -> Iterator[_Found]:
-    """Yield the single values in a nested one. Empty values are harmless, and secret types have a stricter check."""
+def _single_values(outer: _Found, schema: Record, only: Container[str] | None = None) -> Iterator[_Found]:
+    """Yield the single values in a nested one, or `only` in some of its fields.
+
+    Empty values are left out because they are harmless, and secret types because they have a stricter check.
+    """
     value = outer.value
     place = outer.place
     if isinstance(value, COLLECTIONS):
@@ -112,6 +115,9 @@ def _single_values(outer: _Found, schema: Record) -> Iterator[_Found]:
 
     given = given_fields(value)
     for key, part in record.items():
+        if only is not None and key not in only:
+            continue
+
         name = f"{outer.name}/{key}".removeprefix("/")
         inner = replace(place, path=place.path if place.in_list else name, is_given=place.is_given and key in given)
         yield from _single_values(_Found(name, inner, section_fields, part), schema)

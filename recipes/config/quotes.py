@@ -18,7 +18,7 @@ from coord.recipes.config.reports import read_reports, read_schemas
 
 async def check_quotes(retrier: Retrier, prefix: bytes, before: Texts, after: Texts) -> None:
     """Raise `UsageError` if a change adds such quotes. It reads the schemas only if the change has quotes at all."""
-    quoted = sorted(path for path, text in after.items() - before.items() if text.startswith('"'))
+    quoted = [path for path, text in after.items() if text.startswith('"') and text != before.get(path)]
     if not quoted:
         return
 

@@ -70,9 +70,11 @@ def test_a_decimal_number_of_an_unknown_field_keeps_its_spelling(apply, suffix, 
 
 
 def test_a_converted_value_that_is_in_use_is_not_replaced(coord_client, apply):
+    assert apply("text: 'yes'") == {"text": "yes"}
     assert apply("text: yes") == {"text": "true"}
 
     with running(coord_client, Settings):
+        assert apply("text: true") == {"text": "true"}
         assert "in quotes" in apply("text: yes")
         assert apply("text: 'yes'") == {"text": "yes"}
 

@@ -99,17 +99,18 @@ def _texts_of(
 def _unquoted_text(unquoted: Unquoted, fields: Sequence[Any], stored: str | None) -> str:
     """Return the text to store for a field whose whole value is unquoted. `fields` are its schemas."""
     spelling = unquoted.spelling
-    if stored == spelling.replace(".0e", "e"):  # an export in YAML writes the stored 1e+20 as 1.0e+20
+    is_float = type(unquoted.value) is float
+    if is_float and stored == spelling.replace(".0e", "e"):  # an export in YAML writes the stored 1e+20 as 1.0e+20
         return stored
 
     if _is_text(fields):
-        if stored is not None and stored == text_of(unquoted.value):
+        if stored not in (None, spelling) and stored == text_of(unquoted.value):
             # This file may have stored the converted value, and the application may rely on that.
             raise ValueError("it is text, and is stored in another spelling; put the one that you mean in quotes")
         return spelling
 
     # Such a spelling is the same number for every reader, and right for a text field that is not yet known.
-    is_decimal = type(unquoted.value) is float and json_or_text(spelling) == unquoted.value
+    is_decimal = is_float and json_or_text(spelling) == unquoted.value
     return spelling if is_decimal and not any(fields) else text_of(unquoted.value)
 
 
