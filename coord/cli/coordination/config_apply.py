@@ -100,8 +100,8 @@ def _unquoted_text(unquoted: Unquoted, fields: Sequence[Any], stored: str | None
     """Return the text to store for a field whose whole value is unquoted. `fields` are its schemas."""
     spelling = unquoted.spelling
     is_float = type(unquoted.value) is float
-    if is_float and stored == spelling.replace(".0e", "e"):  # an export in YAML writes the stored 1e+20 as 1.0e+20
-        return stored
+    if is_float and spelling.replace(".0e", "e") == repr(unquoted.value):
+        return repr(unquoted.value)  # an export in YAML writes the stored 1e+20 as 1.0e+20
 
     if _is_text(fields):
         if stored not in (None, spelling) and stored == text_of(unquoted.value):
