@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from functools import reduce
 from hashlib import blake2b
 from typing import Any
 
@@ -26,23 +27,23 @@ def schema_digest(document: bytes) -> str:
     return blake2b(document, digest_size=8).hexdigest()
 
 
-@none_if_invalid
 def schema_at(schema: Any, path: str) -> Any:
-    """Return the schema of a field: None if it is unknown, False if unknown fields are rejected.
+    """Return the schema of a field: None if it is unknown, False if unknown fields are rejected."""
+    return reduce(entry_schema, path.split("/"), schema)
 
-    A missing or malformed schema also gives None, through the decorator.
-    """
-    for name in path.split("/"):
-        if schema is False or schema == {}:  # everything below is rejected, or accepted
-            break
-        if schema.get("x-parts"):
-            return {}
 
-        # A name is a declared field, an entry of a map in the defaults, or one of the additional properties.
-        parent = without_null(schema)
-        undeclared = parent.get("x-entries", {}).get(entry_digest(name), parent.get("additionalProperties"))
-        schema = parent.get("properties", {}).get(_field_name(parent, name), undeclared)
-    return schema
+@none_if_invalid
+def entry_schema(schema: Any, name: str) -> Any:
+    """Like `schema_at`, for one name, which may contain slashes. A missing or malformed schema also gives None."""
+    if schema is False or schema == {}:  # everything below is rejected, or accepted
+        return schema
+    if schema.get("x-parts"):
+        return {}
+
+    # A name is a declared field, an entry of a map in the defaults, or one of the additional properties.
+    parent = without_null(schema)
+    undeclared = parent.get("x-entries", {}).get(entry_digest(name), parent.get("additionalProperties"))
+    return parent.get("properties", {}).get(_field_name(parent, name), undeclared)
 
 
 def is_nullable(schema: Any) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 from coord.cli.coordination.config_files import is_section, text_at, text_of
 from coord.errors import ConfigInvalid
 from coord.recipes.config.model.paths import parent_paths
-from coord.recipes.config.published import item_schema, schema_at, takes_text
+from coord.recipes.config.published import entry_schema, item_schema, schema_at, takes_text
 from coord.recipes.config.reading.encoding import json_or_text
 from coord.recipes.config.reading.files import SECRETS
 from coord.recipes.config.reading.unquoted import Unquoted
@@ -123,7 +123,8 @@ def _plain(value: Any, fields: Sequence[Any]) -> Any:
         return [_plain(element, items) for element in value]
     if isinstance(value, dict):
         return {
-            _key(key): _plain(entry, [schema_at(field, str(key)) for field in fields]) for key, entry in value.items()
+            _key(key): _plain(entry, [entry_schema(field, str(key)) for field in fields])
+            for key, entry in value.items()
         }
     return value
 
