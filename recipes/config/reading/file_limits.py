@@ -12,13 +12,16 @@ MAX_DEPTH: Final = 50
 MAX_CHARACTERS: Final = 20_000_000
 """The total length of the paths and strings. A short file can repeat a long one, in an alias or as a section's name."""
 
+MAX_TOML_DOTS: Final = 300_000
+"""The dots in all keys of a TOML file. Each can create a table, for which tomllib needs about a kilobyte."""
+
 TOO_MANY_VALUES: Final = f"the file has more than {MAX_VALUES:,} values, counting each use of a YAML alias"
 TOO_DEEP: Final = f"the file is nested more than {MAX_DEPTH} levels deep"
 
-_DEEP_TOML_KEY: Final = re.compile(
-    rf"""
-    (?: ^ | [\[{{,] ) [ \t]*+
-    (?: (?: [\w-]++ | "(?: [^"\\\n] | \\. )*+" | '[^'\n]*+' ) [ \t]*+ \. [ \t]*+ ){{{MAX_DEPTH}}}
+_DOTTED_TOML_KEY: Final = re.compile(
+    r"""
+    (?: ^ | [\[{,] ) [ \t]*+                                                           # where a key can begin
+    (?: (?: [\w-]++ | "(?: [^"\\\n] | \\. )*+" | '[^'\n]*+' ) [ \t]*+ \. [ \t]*+ )++  # its parts before the last
     """,
     re.VERBOSE | re.MULTILINE,
 )
@@ -31,9 +34,12 @@ def check_size(content: bytes) -> None:
 
 
 def check_toml_keys(text: str) -> None:
-    """Check the depth of dotted keys before they are parsed, which takes tomllib quadratic time and memory."""
-    if _DEEP_TOML_KEY.search(text):
+    """Check the dotted keys before they are parsed, because tomllib needs quadratic time and memory for a long one."""
+    dots = [key.count(".") for key in _DOTTED_TOML_KEY.findall(text)]
+    if max(dots, default=0) >= MAX_DEPTH:
         raise ValueError(TOO_DEEP)
+    if sum(dots) > MAX_TOML_DOTS:
+        raise ValueError(f"the keys of the file have more than {MAX_TOML_DOTS:,} dots")
 
 
 def check_document(document: Any) -> None:

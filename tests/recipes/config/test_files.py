@@ -39,6 +39,7 @@ OVERSIZED = {
     "deep JSON": ("json", "[" * 100_000, "more than 50 levels"),
     "deep YAML": ("yaml", "- " * 5000, "more than 50 levels"),
     "deep TOML": ("toml", "a . 'b'.\"c\"." * 100_000 + "z = 1", "more than 50 levels"),
+    "dotted TOML": ("toml", "".join(f"[s{n}{'.a' * 40}]\n" for n in range(7501)), "more than 300,000 dots"),
     "one level too many": ("json", '{"a":' * 51 + "1" + "}" * 51, "more than 50 levels"),
 }
 
