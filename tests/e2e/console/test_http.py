@@ -47,7 +47,8 @@ def test_a_value_that_a_running_process_would_reject_is_refused(store):
         # The form is prepared before the process starts, so only the submission can be refused.
         form = hidden_fields(loaded(browser, "actions/save-field?name=/app/&field=workers&value=eight"))
         with store.config("/app/", defaults={"workers": 1}, author="web-1"):
-            until(lambda: store.range("coord/config-", prefix=True).count == 2, "the process has reported")
+            tool = store.config("/app/")
+            until(lambda: tool.status().processes and not tool.check({}), "the schema is published")
 
             for response in (
                 browser.post("actions/save-field", data=form),
