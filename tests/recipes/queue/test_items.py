@@ -6,17 +6,21 @@ these items. `drain` takes and acknowledges all ready jobs, and returns their it
 
 from __future__ import annotations
 
+import json
 import traceback
+from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, RootModel, SecretStr, TypeAdapter
 
 from coord import Queue
 from coord.errors import UsageError
+from coord.recipes.queue.items import ItemModel
+from coord.recipes.queue.storage import Content
 from tests.recipes.queue.helpers import drain, mail_queue
 from tests.support.direct_backend import Sandbox
 
@@ -92,3 +96,69 @@ def test_an_item_that_does_not_fit_fails_its_attempt(sandbox: Sandbox, caplog: p
     # After the backoff, a consumer without the model still gets it.
     sandbox.clock.advance(2)
     assert drain(untyped) == [{"to": ["secret"]}]
+
+
+# --- unset fields
+
+
+class Address(BaseModel):
+    city: str = ""
+    zip: str = ""
+
+
+class Update(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Address]
+
+    name: str = Field("", alias="userName")
+    home: Address = Address(city="default")
+    others: list[Address] = []
+    recent: deque[Address] = deque()
+    labeled: dict[str, Address | dict[str, Address]] = {}
+
+
+@dataclass
+class Envelope:
+    updates: tuple[Update, ...]
+
+
+PARTIAL = Address(city="Oslo")
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        Update(),
+        Update(userName=""),
+        Update(home=PARTIAL),
+        Update(others=[PARTIAL, Address(zip="1"), Address(city="", zip="")]),
+        Update(recent=deque([PARTIAL])),
+        Update(labeled={"a/b": PARTIAL, "a": {"b": Address(zip="1")}, ".": PARTIAL}),
+        Update(extra=PARTIAL),
+        RootModel[list[Address]]([PARTIAL]),
+        Envelope((Update(home=PARTIAL),)),
+    ],
+)
+def test_unset_fields_arrive_unset(sandbox: Sandbox, item: Any) -> None:
+    dump = TypeAdapter(type(item)).dump_python
+
+    [received] = drain(mail_queue(sandbox, item, model=type(item)))
+
+    assert received == item
+    assert dump(received, exclude_unset=True) == dump(item, exclude_unset=True)
+
+
+def test_the_default_of_an_unset_field_keeps_its_own_unset_fields(sandbox: Sandbox) -> None:
+    [received] = drain(mail_queue(sandbox, {}, model=Update))
+    assert received.home.model_fields_set == {"city"}
+
+
+def test_a_consumer_without_a_model_gets_all_fields(sandbox: Sandbox) -> None:
+    mail_queue(sandbox, PARTIAL, model=Address)
+    assert drain(mail_queue(sandbox)) == [{"city": "Oslo", "zip": ""}]
+
+
+@pytest.mark.parametrize("unset", [None, 7, ["city"], {".": 7}, {".": [[], "gone"]}, {"gone": {".": ["city"]}}])
+def test_unset_fields_that_do_not_fit_are_ignored(unset: object) -> None:
+    """Any client can write the metadata, and the producer may have had another version of the model."""
+    content = Content(json.dumps({"city": "Oslo", "zip": ""}).encode(), {"unset": unset})
+    assert ItemModel(Address).decode(content).model_fields_set == {"city", "zip"}
