@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from coord._backend.waits import CLEANUP_SECONDS
-from coord.errors import LeadershipLost, LockLost, OutcomeUnknown
+from coord.errors import LeadershipLost, LeaseLost, LockLost, OutcomeUnknown
 from coord.ops import Delete, Txn
 from coord.recipes._base.ownership.guard import GuardBase
 from coord.recipes._blocking.election.election import Election
@@ -25,7 +26,14 @@ from coord.recipes._blocking.election.leadership import Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes._blocking.scheduling.once import Once
+from coord.recipes.election.election import AsyncElection
+from coord.recipes.locks.lock import AsyncLock
+from coord.recipes.queue.queue import AsyncQueue
+from tests.recipes.event_loop import turns
 from tests.support.direct_backend import Sandbox
+from tests.support.waiting import PATIENCE
 
 
 def keys(sandbox: Sandbox) -> list[bytes]:
@@ -174,3 +182,95 @@ def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.M
         pass
 
     assert held.cause == "withdrawn"
+
+
+# --- on_lost
+
+
+@pytest.fixture
+def patient_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.recipes._base.ownership.guard.ON_LOST_SECONDS", PATIENCE)
+
+
+@pytest.mark.usefixtures("patient_release")
+@pytest.mark.parametrize(
+    "recipe", [Lock, RLock, Locks, Election, lambda *args, **options: Semaphore(*args, 2, **options)]
+)
+@pytest.mark.parametrize("take_away", [revoke, delete])
+def test_on_lost_has_run_when_a_release_reports_the_loss(recipe: Any, take_away: Any) -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+    lost: list[GuardBase] = []
+
+    with pytest.raises(LeaseLost), recipe(client, "stock", on_lost=lost.append) as held:
+        take_away(sandbox, held)
+    assert lost == [held]
+
+    client.lose()  # the keeper notices too
+    assert lost == [held]
+
+
+@pytest.mark.usefixtures("patient_release")
+def test_on_lost_is_called_if_a_handover_reveals_the_loss() -> None:
+    sandbox = Sandbox()
+    lost: list[GuardBase] = []
+    held = Lock(sandbox.client(), "stock", on_lost=lost.append).acquire()
+    delete(sandbox, held)
+
+    with pytest.raises(LockLost):
+        held.detach(ttl=60)
+    assert lost == [held]
+
+
+def test_on_lost_is_not_called_without_a_loss_that_matters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The key of the `once` job is deleted after the job has been recorded as done."""
+    sandbox = Sandbox()
+    client = sandbox.client()
+    lost: list[GuardBase] = []
+
+    with Lock(client, "stock", on_lost=lost.append):
+        pass
+
+    with Once(client, "welcome", on_lost=lost.append) as held:
+        withdraw = held._withdraw
+        monkeypatch.setattr(held, "_withdraw", lambda: delete(sandbox, held) or withdraw())
+
+    assert not lost
+
+
+def test_a_release_does_not_wait_for_good_for_on_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The callback waits for the holder to leave its block."""
+    monkeypatch.setattr("coord.recipes._base.ownership.guard.ON_LOST_SECONDS", 0.01)
+    sandbox = Sandbox()
+    both = threading.Barrier(2, timeout=PATIENCE)
+
+    with pytest.raises(LockLost), Lock(sandbox.client(), "stock", on_lost=lambda _: both.wait()) as held:
+        delete(sandbox, held)
+
+    both.wait()
+    assert not both.broken
+
+
+@pytest.mark.parametrize("kind", ["lock", "election", "job"])
+@pytest.mark.parametrize("revealed_by", ["release", "write"])
+async def test_on_lost_is_called_once_in_asyncio(kind: str, revealed_by: str) -> None:
+    sandbox = Sandbox()
+    client = sandbox.client()
+    lost: list[GuardBase] = []
+
+    mail = AsyncQueue[str](client, "mail", on_lost=lost.append)
+    await mail.put("alice")
+    blocks: dict[str, Any] = {
+        "lock": lambda: AsyncLock(client, "stock", on_lost=lost.append),
+        "election": lambda: AsyncElection(client, "stock", on_lost=lost.append),
+        "job": mail.take,
+    }
+
+    with suppress(LeaseLost):
+        async with blocks[kind]() as held:
+            delete(sandbox, held)
+            if revealed_by == "write":
+                await held.put("apples", "3")
+
+    await turns()
+    assert lost == [held]
