@@ -1,12 +1,15 @@
-"""A reader that leaves `watch.events()` in the middle of a transaction loses none of its events."""
+"""A reader of `watch.events()` loses no event, even if it leaves its loop, or the server compacts its history."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord._core.model import WatchEvent
 from coord.ops import put
 from tests.conftest import make_server
@@ -90,3 +93,60 @@ def test_a_resync_that_was_read_in_part_is_repeated(api: Api, reader: Any) -> No
     resumed = open_watch(api, reader, watch.revision + 1)
 
     assert [one_event(api, resumed).item.name for _ in KEYS] == KEYS
+
+
+# --- deletions that a compaction has discarded
+
+
+@contextmanager
+def missed(api: Api, client: Any, watch: Any) -> Iterator[None]:
+    """Keep the writes of the block from the watch, and compact them, as if it had been disconnected meanwhile."""
+    watch._watching.close()
+    yield
+    api.run(client.compact(api.run(client.put("unrelated", "")).revision))
+
+    async def resume() -> None:
+        watch._watch(replace(watch._spec, from_revision=watch._revision + 1))
+
+    api.run(resume()) if api.is_asyncio else run_blocking(resume())
+
+
+def next_events(api: Api, watch: Any, count: int) -> list[tuple[str, str]]:
+    events = [one_event(api, watch) for _ in range(count)]
+    return [(event.kind.name, event.item.name) for event in events]
+
+
+def test_keys_that_have_vanished_are_reported_as_deletions(
+    api: Api, reader: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The key w/a is older than the watch, w/new was read in a batch, and w/b was already reported as deleted."""
+    write_keys(api, reader)
+    watch = open_watch(api, reader)
+    api.run(reader.delete("w/b"))
+    assert next_events(api, watch, 1) == [("DELETE", "w/b")]
+    api.run(reader.put("w/new", ""))
+    api.run(watch.next())
+
+    with missed(api, reader, watch):
+        api.run(reader.delete("w/a"))
+        api.run(reader.delete("w/new"))
+    assert next_events(api, watch, 3) == [("DELETE", "w/a"), ("DELETE", "w/new"), ("PUT", "w/c")]
+
+    with missed(api, reader, watch):
+        api.run(reader.delete("w/c"))
+    assert next_events(api, watch, 1) == [("DELETE", "w/c")]
+
+    api.run(reader.put("w/last", ""))
+    assert next_events(api, watch, 1) == [("PUT", "w/last")]
+    assert "may have missed" not in caplog.text
+
+
+def test_a_watch_that_cannot_know_its_keys_warns_and_continues(
+    api: Api, reader: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = write_keys(api, reader)
+    api.run(reader.delete("w/a"))
+    api.run(reader.compact(api.run(reader.put("unrelated", "")).revision))
+
+    assert next_events(api, open_watch(api, reader, first), 2) == [("PUT", "w/b"), ("PUT", "w/c")]
+    assert "may have missed deletions" in caplog.text
