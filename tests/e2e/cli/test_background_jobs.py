@@ -1,0 +1,84 @@
+"""The jobs that a locked command has started do not work beside the next holder, but its daemons are left alone.
+
+Each script starts `sleep` as its job or daemon, and writes that process's ID to the file "$0".
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from coord._system import launch
+from coord.testing.server import FaultyServer
+from tests.e2e.support.subprocesses import alive
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")]
+
+SLEEP = """sh -c 'echo $$ >"$0"; exec sleep 600' "$0" """
+STARTED = 'until [ -s "$0" ]; do sleep 0.02; done'
+
+QUICK_SUPERVISOR = (
+    "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
+    "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
+)
+
+
+@pytest.fixture(scope="module")
+def coord_lock() -> Iterator[list[str]]:
+    with FaultyServer() as server:
+        yield [sys.executable, "-m", "coord", "--endpoints", server.url, "lock"]
+
+
+@contextmanager
+def running(wrapper: list[str], script: str, folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Run a script below `wrapper`, in a new process group. Yield the wrapper's process and the ID of the `sleep`."""
+    file = folder / "pid"
+    with subprocess.Popen([*wrapper, "bash", "-c", script, file], process_group=0) as process:
+        try:
+            pid = int(until(lambda: file.exists() and file.read_text(), "the script to start"))
+            try:
+                yield process, pid
+            finally:
+                if alive(pid):
+                    os.kill(pid, signal.SIGKILL)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def test_the_job_of_a_failed_script_has_ended_when_the_lock_is_released(
+    coord_lock: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with running([*coord_lock, "failed", "--"], f"{SLEEP} & {STARTED}; exit 3", tmp_path) as (holder, job):
+        assert holder.wait(PATIENCE + launch.GRACE_SECONDS) == 3
+        assert not alive(job)
+    assert "which the failed command has left" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("start", "status", "lease", "survives"),
+    [
+        (f"timeout 600 {SLEEP}", 3, "1 ", False),
+        (f"trap '' TERM; {SLEEP}", 3, "1 ", False),
+        (f"setsid {SLEEP}", 3, "1 ", True),
+        (f"nohup {SLEEP}", 3, "1 ", True),
+        (SLEEP, 0, "1 ", True),
+        (SLEEP, 3, "", True),
+    ],
+    ids=["own group", "ignores SIGTERM", "setsid", "nohup", "success", "no lock"],
+)
+def test_only_jobs_are_stopped_and_only_after_a_failure_under_a_lock(
+    start: str, status: int, lease: str, survives: bool, tmp_path: Path
+) -> None:
+    wrapper = ["env", "--default-signal=HUP", f"COORD_SUPERVISED_LEASE={lease}", sys.executable, "-c", QUICK_SUPERVISOR]
+    with running(wrapper, f"{start} >/dev/null 2>&1 & {STARTED}; exit {status}", tmp_path) as (supervisor, job):
+        assert supervisor.wait(PATIENCE) == status
+        assert alive(job) == survives
