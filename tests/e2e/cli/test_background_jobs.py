@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coord._system import launch
@@ -78,7 +79,38 @@ def test_the_job_of_a_failed_script_has_ended_when_the_lock_is_released(
 def test_only_jobs_are_stopped_and_only_after_a_failure_under_a_lock(
     start: str, status: int, lease: str, survives: bool, tmp_path: Path
 ) -> None:
-    wrapper = ["env", "--default-signal=HUP", f"COORD_SUPERVISED_LEASE={lease}", sys.executable, "-c", QUICK_SUPERVISOR]
+    environment = ["env", "--default-signal=HUP", f"COORD_SUPERVISED_LEASE={lease}"]
+    parent = ["sh", "-c", '"$@"; exit', "sh"]  # stands for coord, which leads the process group
+    wrapper = [*environment, *parent, sys.executable, "-c", QUICK_SUPERVISOR]
     with running(wrapper, f"{start} >/dev/null 2>&1 & {STARTED}; exit {status}", tmp_path) as (supervisor, job):
         assert supervisor.wait(PATIENCE) == status
         assert alive(job) == survives
+
+
+# --- a job in its own process group
+
+
+@pytest.mark.parametrize("start", ["timeout 600", "setsid"])
+def test_killing_the_group_kills_a_job_outside_it(start: str, coord_lock: list[str], tmp_path: Path) -> None:
+    with running([*coord_lock, start, "--"], f"{start} {SLEEP} & wait", tmp_path) as (holder, job):
+        os.killpg(holder.pid, signal.SIGKILL)
+        until(lambda: not alive(job), "the job to be killed")
+
+
+def is_suspended(pid: int) -> bool:
+    return psutil.Process(pid).status() == psutil.STATUS_STOPPED
+
+
+def test_suspending_the_group_suspends_a_job_but_no_daemon(coord_lock: list[str], tmp_path: Path) -> None:
+    """The daemon is the older process, so it would be suspended first."""
+    script = f'setsid sleep 600 & echo $! >"$0.daemon"; timeout 600 {SLEEP}; true'
+    with running([*coord_lock, "suspended", "--"], script, tmp_path) as (holder, job):
+        daemon = int((tmp_path / "pid.daemon").read_text())
+        until(lambda: os.getsid(daemon) == daemon, "the daemon to detach itself")
+
+        os.killpg(holder.pid, signal.SIGSTOP)
+        until(lambda: is_suspended(job), "the job to be suspended")
+        assert not is_suspended(daemon)
+
+        os.killpg(holder.pid, signal.SIGCONT)
+        until(lambda: not is_suspended(job), "the job to be resumed")

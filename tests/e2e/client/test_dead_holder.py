@@ -245,18 +245,19 @@ def test_a_shared_registration_stays_while_its_worker_is_replaced(client: coord.
     assert after.create_revision == before.create_revision
 
 
-def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coord.Client) -> None:
-    """`coord lock` runs its command, which forks, under a supervisor process. The supervisor is killed.
+@pytest.mark.parametrize("killed", [0, 1])
+def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coord.Client, killed: int) -> None:
+    """`coord lock` runs its command, which forks, under two supervisor processes. One of those is killed.
 
     The lock becomes free, and both processes of the command end.
     """
     command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
     with subprocesses.coord("lock", "lock", "--", *command) as process:
         process.wait_for("running")
-        supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
+        commands = psutil.Process(process.pid).children(recursive=True)
 
         try:
-            supervisor.kill()
+            commands[killed].kill()
             with client.lock("lock", timeout=PATIENCE):
                 until(lambda: not any(alive(child.pid) for child in commands), "the exit of the descendants")
         finally:
@@ -267,31 +268,33 @@ def test_the_descendants_of_a_command_do_not_survive_its_supervisor(client: coor
 
 @pytest.mark.parametrize("supervisor_dies", [False, True])
 def test_the_lock_of_a_command_is_not_free_before_it_has_stopped(client: coord.Client, supervisor_dies: bool) -> None:
-    """`coord lock` runs its command, which forks, under a supervisor process that stops it if `coord lock` dies.
+    """`coord lock` runs its command, which forks, under two supervisors that stop it if `coord lock` dies.
 
-    The lock becomes free only after the supervisor has done so. If the supervisor dies too, part of the command keeps
+    The lock becomes free only after they have done so. If the supervisors die too, part of the command keeps
     running, and the lock must stay.
     """
     command = (sys.executable, "-c", "import os, time; os.fork() or print('running', flush=True); time.sleep(600)")
     with subprocesses.coord("lock", "lock", "--ttl", "600", "--", *command) as process:
         process.wait_for("running")
-        supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
+        backstop, supervisor, *commands = psutil.Process(process.pid).children(recursive=True)
 
         try:
-            # `coord lock` dies, while the supervisor cannot yet stop the command.
-            supervisor.suspend()
+            # `coord lock` dies, while the supervisors cannot yet stop the command.
+            backstop.suspend()
             process.kill()
             assert exists(client, "lock")
             if supervisor_dies:
-                supervisor.kill()
+                supervisor.kill()  # first, or it would react to the death of the other
                 until(lambda: not alive(supervisor.pid), "the exit of the supervisor")
+                backstop.kill()
+                until(lambda: not alive(backstop.pid), "the exit of the backstop")
                 assert alive(commands[-1].pid)
                 assert exists(client, "lock")
             else:
-                supervisor.resume()
+                backstop.resume()
                 with client.lock("lock", timeout=PATIENCE):
                     assert not any(alive(child.pid) for child in commands)
         finally:
-            for child in (supervisor, *commands):
+            for child in (backstop, supervisor, *commands):
                 if child.is_running():
                     os.kill(child.pid, signal.SIGKILL)
