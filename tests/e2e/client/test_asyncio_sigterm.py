@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+import coord
 from coord.testing.server import FaultyServer
 from tests.e2e.support.subprocesses import python
 
@@ -17,7 +18,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 Run = Callable[..., list[str]]
 
 COMMON = """
-import asyncio, contextlib, signal, sys
+import asyncio, contextlib, logging, signal, sys
 
 import coord
 from coord._client import background
@@ -58,7 +59,7 @@ def run(url: str, prefix: bytes) -> Run:
         code = f"{COMMON}{program}asyncio.run(globals()[main](*arguments))"
         with python(code, url, prefix.decode(), main, *arguments) as child:
             assert child.wait_for_exit(60) == 143, child.text
-        assert "Traceback" not in child.text
+        assert "Exception in callback" not in child.text
         return child.stdout.text.splitlines()
 
     return run
@@ -126,3 +127,152 @@ def test_stopping_does_not_cut_the_cleanup_that_sigterm_has_begun(run: Run, way:
 def test_the_postponed_cancellation_is_repeated_only_if_it_is_swallowed(run: Run, kind: str, lines: list[str]) -> None:
     quick = "background.CLEANUP_SECONDS = background._INSIST_SECONDS = 0.02\n"
     assert run(LEADERS + quick, "close", kind) == lines
+
+
+# --- a worker's grace period
+
+WORKERS = """
+sending = asyncio.Event()
+may_finish = asyncio.Event()
+
+async def send(job):
+    sending.set()
+    await asyncio.gather(may_finish.wait())  # a task of its own, which must not be cancelled either
+    await asyncio.sleep(0.2)
+    print("sent")
+
+async def start(name="mail", **options):
+    await coord.aio.queue(name).put("alice")
+    return coord.aio.queue(name).consume(send, **options).start()
+
+@contextlib.asynccontextmanager
+async def cleanup(line):
+    try:
+        yield
+    finally:
+        await asyncio.sleep(0.1)
+        print(line)
+        may_finish.set()
+
+async def block():
+    async with cleanup("around"), await start(), cleanup("inside"):
+        await terminate(sending)
+
+async def in_task_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(block())
+
+async def in_anyio():
+    import anyio
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(shielded_block, anyio)
+
+async def shielded_block(anyio):
+    with anyio.CancelScope(shield=True):
+        await block()
+
+async def in_another_block():
+    async with coord.aio.queue("idle").consume(send).start():
+        await in_task_group()
+
+async def in_leader():
+    async def consume(leader):
+        await block()
+
+    async with coord.aio.election("work").leader_only(consume).start():
+        await asyncio.sleep(600)
+
+async def twice():
+    async with cleanup("around"), await start(), cleanup("inside"):
+        try:
+            await terminate(sending)
+        finally:
+            signal.raise_signal(signal.SIGTERM)
+
+async def while_leaving():
+    async with cleanup("around"), await start():
+        async with cleanup("inside"):
+            await sending.wait()
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+    await asyncio.sleep(600)
+
+async def without_block():
+    handle = await start()
+    may_finish.set()
+    try:
+        await terminate(sending)
+    finally:
+        print("stopped" if await handle.stop() else "running")
+
+async def beside_leader():
+    async def lead_then_finish(leader):
+        try:
+            await lead(leader)
+        finally:
+            may_finish.set()
+
+    await start()
+    handle = coord.aio.election("work").leader_only(lead_then_finish).start()
+    terminating = asyncio.create_task(terminate(sending, leading))
+    await handle.wait()
+    print("the leader has ended")
+
+async def overdue():
+    async with cleanup("around"), await start(grace=0.1):
+        await terminate(sending)
+
+async def failing_body():
+    logging.basicConfig(stream=sys.stdout, level=logging.ERROR)
+    async with await start():
+        may_finish.set()
+        try:
+            await terminate(sending)
+        finally:
+            raise LookupError("the cleanup has failed")
+
+async def stubborn_body():
+    background.BLOCK_SECONDS = 0.1
+    async with await start():
+        may_finish.set()
+        try:
+            await terminate(sending)
+        finally:
+            await asyncio.sleep(600)
+"""
+
+
+def jobs_left(url: str, prefix: bytes) -> int:
+    with coord.connect(url, namespace=prefix, timeout=20) as client:
+        return client.queue("mail").depth().total
+
+
+@pytest.mark.parametrize(
+    "main", ["block", "in_task_group", "in_anyio", "in_another_block", "in_leader", "twice", "while_leaving"]
+)
+def test_a_job_finishes_between_the_cleanups_inside_and_around_the_block(
+    run: Run, main: str, url: str, prefix: bytes
+) -> None:
+    """The job cannot finish before the body of the block has cleaned up."""
+    assert run(WORKERS, main) == ["inside", "sent", "around"]
+    assert jobs_left(url, prefix) == 0
+
+
+@pytest.mark.parametrize(
+    ("main", "lines", "left"),
+    [
+        ("without_block", ["sent", "stopped"], 0),
+        ("beside_leader", ["saved", "sent"], 0),
+        ("overdue", ["around"], 1),
+        ("stubborn_body", ["sent"], 0),
+    ],
+)
+def test_the_exit_waits_for_jobs_and_cleanups_within_their_limits(
+    run: Run, main: str, lines: list[str], left: int, url: str, prefix: bytes
+) -> None:
+    assert run(WORKERS, main) == lines
+    assert jobs_left(url, prefix) == left
+
+
+def test_the_exit_does_not_hide_an_error_from_the_block(run: Run) -> None:
+    assert {"sent", "LookupError: the cleanup has failed"} <= set(run(WORKERS, "failing_body"))

@@ -1,0 +1,102 @@
+"""Delays SIGTERM's exit until the running jobs of asyncio workers have finished.
+
+The exit makes `asyncio.run` cancel all tasks, including the handlers and the tasks that those rely on. If a handler is
+running, the shutdown therefore has these steps:
+
+1. The workers are stopped. Leaders, periodic jobs and the task inside each worker's block are cancelled, as by Ctrl-C.
+   If they waited for the jobs, a supervisor could kill the process before they have cleaned up.
+2. The exit waits for all of them, each for a limited time. A task that reaches the end of such a block waits there. If
+   it went on, step 3 would interrupt the cleanup around the block, or the program would end with another status.
+3. The exit is raised, and `asyncio.run` cancels all tasks. Those at the end of a block continue with that cancellation.
+
+A *scope* is code that step 2 may wait for: the task of a worker, a leader or a periodic job, or the body of a worker's
+block, together with the tasks that it starts. Such code never waits for the exit, because that would be a deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from contextvars import ContextVar
+from typing import Any, Final, Protocol
+
+from coord._core.signals import exit_replacement, raise_exit
+from coord._core.waiting import shielded
+from coord._core.weak import live_keys
+
+_SETTLE_SECONDS: Final = 0.05
+"""How long the end of a block waits after the exit. A `TaskGroup` repeats the exit's cancellation in that time."""
+
+_scope: Final = ContextVar[weakref.ref[asyncio.Future[Any]] | None]("coord_scope", default=None)
+
+
+def enter_scope(end: asyncio.Future[Any]) -> None:
+    """Make the current task, and those that it starts, part of a scope until the future `end` is done."""
+    _scope.set(weakref.ref(end))
+
+
+def current_scope() -> asyncio.Future[Any] | None:
+    """Return the future that ends the caller's scope, or None outside of one."""
+    reference = _scope.get()
+    end = None if reference is None else reference()
+    return None if end is None or end.done() else end
+
+
+class DelayedExit:
+    """Raises the exit once everything that it waits for has ended, or has run out of time."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._pending: set[asyncio.Future[Any]] = set()
+        self._settled = self.loop.create_future()  # not a task, so the exit does not cancel it
+
+    def wait_for(self, end: asyncio.Future[Any], seconds: float) -> None:
+        """Delay the exit until a scope has ended, but for no longer than `seconds`."""
+        self._pending.add(end)
+        end.add_done_callback(self._stop_waiting_for)
+        self.loop.call_later(seconds, self._stop_waiting_for, end)
+
+    async def outlast(self) -> None:
+        """Wait for the exit, unless that waits for the caller. Cancellations are merged, and raised afterwards."""
+        if current_scope() not in self._pending:
+            await shielded(self._settled)
+
+    async def await_cancellation(self) -> None:
+        """Like `outlast`, but a cancellation ends the wait."""
+        if current_scope() not in self._pending:
+            await asyncio.wait([self._settled])
+
+    def _stop_waiting_for(self, end: asyncio.Future[Any]) -> None:
+        """Exit if this was the last scope. As a callback, it does so before a task that waits for `end` continues."""
+        if end not in self._pending:
+            return
+
+        self._pending.remove(end)
+        if not self._pending:
+            # The timer starts only when the loop runs again, which is after `asyncio.run` has cancelled all tasks.
+            self.loop.call_soon(self.loop.call_later, _SETTLE_SECONDS, self._settled.set_result, None)
+            raise_exit()
+
+
+class Participant(Protocol):
+    """A background task of an asyncio client."""
+
+    def _prepare_for_exit(self, delayed: DelayedExit) -> None:
+        """Take step 1, and tell `delayed` what to wait for."""
+
+
+participants: Final = weakref.WeakKeyDictionary[Participant, None]()
+
+
+def delay_exit() -> None:
+    """Delay the exit of the running event loop. Only a listener of `terminating` may call this."""
+    exit_replacement.fill(_begin)
+
+
+def _begin() -> None:
+    delayed = DelayedExit()
+    for participant in live_keys(participants):
+        participant._prepare_for_exit(delayed)
+
+    if not delayed._pending:  # the workers have ended since the signal
+        raise_exit()
