@@ -8,6 +8,7 @@ The public classes::
     client               `AsyncClient`: keys, transactions, watches and sessions; it assembles all other parts
     auth, maintenance    `client.auth` and `client.maintenance`
     watch                the result of `client.watch`
+    known_keys           the names of a watch's keys, which reveal the deletions that a compaction has discarded
     default_client/      chooses the client that `coord.lock` and the other functions use
     history/             `client.history` and `client.follow_history`
     diagnostics/         `client.inventory` and `client.doctor`

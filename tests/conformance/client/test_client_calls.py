@@ -144,6 +144,22 @@ def test_scan(api: Api, client: Any) -> None:
     assert list(api.run(client.scan("none/"))) == []
 
 
+def test_a_scan_does_not_seem_complete_after_a_timeout(
+    endpoint: str, prefix: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(*_: object, **__: object) -> None:
+        raise TimeoutError
+
+    with Client(endpoint, namespace=prefix) as client:
+        items = client.scan("s/")
+        monkeypatch.setattr(client, "read", time_out)
+        with pytest.raises(TimeoutError):
+            next(items)
+
+        with pytest.raises(UsageError, match="has ended this iterator"):
+            next(items)
+
+
 def test_scan_shows_one_revision(endpoint: str, prefix: bytes) -> None:
     with Client(endpoint, namespace=prefix) as client:
         for number in range(10):
