@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from unittest.mock import patch
@@ -13,6 +13,8 @@ from coord.server.config import flags
 from coord.server.server import Server
 from tests.server.waiting import until
 from tests.support.servers import Port
+
+SHORT_LOG = ("--snapshot-count=5", "--snapshot-catchup-entries=1")
 
 
 @asynccontextmanager
@@ -56,4 +58,13 @@ async def three_members(
 
 async def put(server: Server) -> None:
     """Write a key through this server, and wait until it is applied there."""
-    await server.member.replica.propose(put=pb.PutRequest(key=b"k"))
+    await server.member.replica.propose(user="root", put=pb.PutRequest(key=b"k"))
+
+
+async def fall_behind(leader: Server, follower: Server, meanwhile: Callable[[], Awaitable[object]]) -> None:
+    """Isolate the follower until the leader has truncated its log, which needs the options `SHORT_LOG`."""
+    with patch.object(follower.member.network, "receive"):
+        await meanwhile()
+        missed = leader.member.replica.applied
+        await asyncio.gather(*(put(leader) for _ in range(10)))
+        await until(lambda: not leader.member.network.has_log_after(missed))

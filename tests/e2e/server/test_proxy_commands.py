@@ -176,8 +176,9 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
         assert two.get("key")
 
         # A write through the proxy invalidates the cache.
-        one.put("key")
+        revision = one.put("key").revision
         assert two.get("key", serializable=True)
+        assert [watch.next(timeout=PATIENCE).revision for watch in watches] == [revision, revision]
 
         # With authentication, what root has read or watches must reach neither the guest, who has no role, nor an
         # anonymous client.
@@ -197,10 +198,13 @@ def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
         with pytest.raises(PermissionDenied):
             enter(guest.watch("key"))
 
-        # root's watch works, and is not merged with that of the anonymous clients.
+        # root's watch works. That of the anonymous clients has ended with their access.
         revision = root.put("key").revision
         assert watch.next(timeout=PATIENCE).revision == revision
-        assert watchers(server) == 2
+        for anonymous_watch in watches:
+            with pytest.raises(RequestRefused, match="user name is empty"):
+                anonymous_watch.next(timeout=PATIENCE)
+        assert watchers(server) == 1
 
 
 def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_path: Path) -> None:

@@ -62,6 +62,7 @@ async def enable_authentication(api: MemberApi) -> None:
         KvApi(replica, Mock(), max_txn_ops=4, max_streams=100),
         leases,
         api.state.watch_hub,
+        api.state.auth,
         authenticator.identify_first,
     )
     api.table.routes |= {route.method.path: route for route in locks.routes()}
