@@ -25,7 +25,7 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client.http2.transport_threads import Pool
 from coord._core.model import Access, LeaseState, Permission
 from coord._wire import methods
-from coord.errors import AuthenticationFailed, PermissionDenied, RequestRefused
+from coord.errors import AuthenticationFailed, ClusterReset, PermissionDenied, RequestError, RequestRefused
 from coord.ops import put
 from tests.conftest import make_server
 from tests.support.both_apis import Api
@@ -282,11 +282,15 @@ def test_refused_token_is_fetched_once_for_all(
 
 
 def test_a_server_without_authentication_is_asked_for_a_token_once(
-    server: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
+    fresh_server: Callable[..., ServerProcess], prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client has a password, but the server has authentication disabled. After the first refused login it must not
     try again before every write.
     """
+    server = fresh_server("--bcrypt-cost=4")
+    with coord.Client(server.endpoint) as operator:
+        operator.auth.add_user("root", "secret")
+
     with coord.Client(server.endpoint, **ROOT) as client:
 
         def write_three_times() -> None:
@@ -306,9 +310,9 @@ def test_authentication_is_enabled_and_disabled_while_a_client_runs(
     server = fresh_server("--bcrypt-cost=4")
     with api.connect(server.endpoint, **ROOT) as client:
         auth = client.auth
+        api.run(auth.add_user("root", "secret"))
         api.run(client.put("a", "1"))
 
-        api.run(auth.add_user("root", "secret"))
         api.run(auth.grant_role("root", "root"))
         api.run(auth.enable())
         api.run(client.put("a", "2"))
@@ -316,3 +320,37 @@ def test_authentication_is_enabled_and_disabled_while_a_client_runs(
         api.run(auth.disable())
         api.run(client.put("a", "3"))
         assert api.run(client.get("a")).text == "3"
+
+
+def test_a_server_that_has_lost_its_users_gets_no_data_until_it_is_repaired(
+    fresh_server: Callable[..., ServerProcess], api: Api
+) -> None:
+    """Both a running client and a new one refuse the open server. An operator can repair it with the same settings."""
+    server = fresh_server("--bcrypt-cost=4")
+    with api.connect(server.endpoint, **ROOT, timeout=30) as running:
+        api.run(running.auth.add_user("root", "secret"))
+        api.run(running.auth.grant_role("root", "root"))
+        api.run(running.auth.enable())
+        api.run(running.put("a", "1"))
+
+        server.kill()
+        server.lose_data()
+        server.start()
+        with pytest.raises(ClusterReset):
+            api.run(running.get("a"))
+
+        with api.connect(server.endpoint, **ROOT, timeout=30) as new, coord.connect(server.endpoint) as stranger:
+            assert api.run(new.status()).header.revision == 1
+            for client in (running, new):
+                until(partial(refuses_to_store, api, client), "the client has heard from the server")
+            assert stranger.get("secret") is None
+
+            api.run(new.auth.add_user("root", "secret"))
+            api.run(running.put("a", "2"))
+
+
+def refuses_to_store(api: Api, client: Any) -> bool:
+    """Assert that a put fails. Return whether the error names the cause, and is not a timeout of a busy machine."""
+    with pytest.raises(RequestError) as caught:
+        api.run(client.put("secret", "1", timeout=0.3))
+    return "does not know this user" in str(caught.value)
