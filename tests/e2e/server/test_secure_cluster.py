@@ -126,6 +126,34 @@ def test_add_user_can_be_repeated_but_changes_no_permissions(prod: Path, capsys:
     assert not (prod / "admin").exists()
 
 
+def test_add_user_gives_no_name_a_second_key(prod: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A second key would revive the first. It is issued only to replace a revoked one, or if the operator insists."""
+    copy = shutil.copytree(prod, tmp_path / "prod")
+
+    def add_again() -> tuple[int, str]:
+        shutil.rmtree(copy / "leaky", ignore_errors=True)
+        code, _, err = run_cli(capsys, TIMEOUT, "cluster", "add-user", str(copy), "leaky", "--prefix=leaky/")
+        return code, err
+
+    assert add_again() == (0, "")
+    assert add_again()[0] == 2
+
+    # With a revocation list on all members, the key of an existing user can be replaced.
+    for name in "abc":
+        with open(copy / name / "server.yaml", "a") as file:
+            file.write("client-crl-file: users.crl\n")
+    assert add_again() == (0, "")
+
+    with coord.connect((prod / "root").as_uri(), timeout=PATIENCE) as root:
+        root.auth.delete_user("leaky")
+        code, err = add_again()
+        assert code == 2
+        assert "leaky" not in root.auth.users()
+
+    Path(err.partition("instead delete ")[2].strip()).unlink()
+    assert add_again() == (0, "")
+
+
 def test_add_user_warns_of_an_overlap(prod: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The second prefix lies inside the first, and the third contains both. Each overlap gets one warning."""
     for name, prefix, overlaps in (("middle", "x/y/", 0), ("inner", "x/y/z/", 1), ("outer", "x/", 2)):
