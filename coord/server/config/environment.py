@@ -44,9 +44,9 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
     return values, warnings
 
 
-def variables_in_use(environ: Mapping[str, str]) -> list[str]:
-    """Return the names of the variables that set a flag. An empty variable counts as unset."""
-    return sorted(name for name in _flags_by_variable() if environ.get(name))
+def variables_in_use(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the flag that each variable sets, sorted by variable. An empty variable counts as unset."""
+    return {name: flag for name, flag in sorted(_flags_by_variable().items()) if environ.get(name)}
 
 
 def _flags_by_variable() -> dict[str, str]:

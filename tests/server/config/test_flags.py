@@ -405,7 +405,7 @@ def test_one_warning_names_the_settings_that_a_file_overrides(tmp_path: Path) ->
     path = tmp_path / "server.yaml"
     path.write_text("name: a")
     harmless = {"ETCD_CONFIG_FILE": str(path), "ETCD_CORS": "", "ETCD_VERSION": "3"}
-    ignored = {"ETCD_BACKUP_DIR": "x", "ETCD_EXPERIMENTAL_MAX_LEARNERS": "invalid", "ETCD_NAME": "c"}
+    ignored = {"ETCD_BACKUP_KEEP": "24", "ETCD_EXPERIMENTAL_MAX_LEARNERS": "invalid", "ETCD_NAME": "c"}
 
     usual = configure([], harmless).warnings
     warnings = configure(["--name=b"], harmless | ignored).warnings
@@ -434,6 +434,25 @@ def test_a_flag_that_protects_data_must_agree_with_the_file(tmp_path: Path, flag
 
     with pytest.raises(ConfigError, match="has no effect with --config-file"):
         configure([f"--config-file={path}", f"--{flag}"], {})
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("ETCD_BACKUP_DIR", "b"),
+        ("ETCD_BACKUP_INTERVAL", "daily"),
+        ("ETCD_EXPERIMENTAL_BACKUP_KEEP", "3"),
+        ("ETCD_REQUIRE_AUTH", "true"),
+    ],
+)
+def test_a_variable_that_protects_data_must_agree_with_the_file(tmp_path: Path, name: str, value: str) -> None:
+    path = tmp_path / "server.yaml"
+    path.write_text("{backup-dir: a, backup-interval: 1h}")
+    agreeing = {"ETCD_CONFIG_FILE": str(path), "ETCD_BACKUP_DIR": "a", "ETCD_BACKUP_INTERVAL": "60m", "ETCD_JOIN": ""}
+    assert configure([], agreeing).backup_dir == "a"
+
+    with pytest.raises(ConfigError, match=f"^{name} has no effect with --config-file"):
+        configure([], agreeing | {name: value})
 
 
 @pytest.mark.parametrize(
