@@ -31,3 +31,41 @@ def test_the_advice_of_a_restore_also_fits_a_single_server(tmp_path: Path, capsy
     restored = run_cli(capsys, "snapshot", "restore", backup, f"--data-dir={tmp_path}/restored")
 
     assert "If there are other members" in restored.out
+
+
+def write_and_save(capsys: pytest.CaptureFixture[str], data: Path, writes: int, *options: str) -> str:
+    """Write to the embedded server in `data`, and save it as backup.db beside that. Return the warnings."""
+    with coord.connect(f"embedded://{data}", timeout=60) as client:
+        for _ in range(writes):
+            client.put("key", "value")
+
+    save = ("snapshot", "save", str(data.with_name("backup.db")), *options)
+    code, _, err = run_cli(capsys, f"--endpoints=embedded://{data}", "--command-timeout=60", *save)
+    assert code == 0, err
+    return err
+
+
+@pytest.mark.parametrize("options", [(), ("--stale",)])
+def test_an_emptied_server_does_not_replace_the_only_backup(tmp_path: Path, capsys, options: tuple[str, ...]) -> None:
+    # A file that is no snapshot is replaced, and so is one with the same revision.
+    backup = tmp_path / "backup.db"
+    backup.write_text("damaged")
+    write_and_save(capsys, tmp_path / "full", 3, *options)
+    write_and_save(capsys, tmp_path / "full", 0, *options)
+    good = backup.read_bytes()
+
+    warning = write_and_save(capsys, tmp_path / "emptied", 0, *options)
+    write_and_save(capsys, tmp_path / "emptied", 1, *options)
+
+    [kept] = tmp_path.glob("backup.db.*")
+    assert kept.read_bytes() == good != backup.read_bytes()
+    assert str(kept) in warning
+
+
+def test_a_backup_without_changes_since_its_restore_is_kept_too(tmp_path: Path, capsys) -> None:
+    """Its keys have low revisions, which the emptied server has already passed."""
+    write_and_save(capsys, tmp_path / "first", 1)
+    assert run_cli(capsys, "snapshot", "restore", f"{tmp_path}/backup.db", f"--data-dir={tmp_path}/restored").code == 0
+    write_and_save(capsys, tmp_path / "restored", 0)
+
+    assert "backup.db.before-" in write_and_save(capsys, tmp_path / "emptied", 5)
