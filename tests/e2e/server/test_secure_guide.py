@@ -351,7 +351,7 @@ def replace_the_founders_under_load(site: Site) -> None:
 
 def start_the_retired_hosts_empty(site: Site) -> None:
     """They still have their first files, so they found a cluster. The application's files still list them."""
-    site.run_on_hosts("abc", "rm -r /var/lib/coord/data")
+    site.run_on_hosts("abc", "rm -r /var/lib/coord/data /var/lib/coord/backups")  # their backups would stop them
     site.start("abc", copy=False)
     site.wait_until_ready("abc")
 

@@ -1,0 +1,126 @@
+"""Servers that must not start, because they would pose as the cluster that they are not.
+
+`serving(config)` runs a server in this process. `single` is the configuration of one without a peer port, and `founder`
+that of one with the peer URL `url`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coord.server.config.server_config import ServerConfig
+from coord.server.membership import first_start
+from coord.server.membership.bootstrap import BootRefused
+from coord.server.server import Server
+from coord.server.snapshot.restore import restore
+from tests.server.cluster import put
+from tests.server.waiting import until
+from tests.support.servers import Port
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio_timeout(60)]
+
+
+@pytest.fixture
+def urls(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Two free peer URLs."""
+    monkeypatch.setattr(first_start, "LISTEN_SECONDS", 0)
+    with ExitStack() as stack:
+        yield [f"http://127.0.0.1:{stack.enter_context(closing(Port())).number}" for _ in range(2)]
+
+
+def single(home: Path, name: str, **settings: Any) -> ServerConfig:
+    client_urls = ["http://127.0.0.1:0"]
+    return ServerConfig(
+        name, str(home / name), listen_client_urls=client_urls, advertise_client_urls=client_urls, **settings
+    )
+
+
+def founder(home: Path, name: str, url: str, **settings: Any) -> ServerConfig:
+    return single(home, name, listen_peer_urls=[url], initial_advertise_peer_urls=[url], **settings)
+
+
+@asynccontextmanager
+async def serving(config: ServerConfig) -> AsyncIterator[Server]:
+    server = Server(config)
+    try:
+        await server.start()
+        yield server
+    finally:
+        await server.stop()
+
+
+async def start_and_stop(config: ServerConfig) -> None:
+    async with serving(config):
+        pass
+
+
+async def save_backups_and_lose_the_data(config: ServerConfig) -> list[Path]:
+    """Return at least two backups, the oldest first."""
+
+    def backups() -> list[Path]:
+        return sorted(Path(config.backup_dir).glob("*.db"))
+
+    async with serving(dataclasses.replace(config, backup_interval_s=0.05)) as server:
+        await put(server)
+        await until(lambda: len(backups()) > 1)
+    shutil.rmtree(config.directory)
+    return backups()
+
+
+@pytest.mark.parametrize("peer_port", [False, True])
+async def test_a_server_does_not_start_empty_beside_its_backups(
+    tmp_path: Path, urls: list[str], peer_port: bool
+) -> None:
+    """The refusal names the newest backup that can be read, and the server starts once that is restored."""
+    backup_dir = str(tmp_path / "backups")
+    config = (
+        founder(tmp_path, "a", urls[0], backup_dir=backup_dir)
+        if peer_port
+        else single(tmp_path, "a", backup_dir=backup_dir)
+    )
+    *_, readable, newest = await save_backups_and_lose_the_data(config)
+
+    with pytest.raises(BootRefused, match=newest.name):
+        await start_and_stop(config)
+
+    newest.write_bytes(b"damaged")
+    with pytest.raises(BootRefused, match=readable.name):
+        await start_and_stop(config)
+
+    shutil.rmtree(config.directory, ignore_errors=True)
+    restore(readable, config)
+    await start_and_stop(config)
+
+
+async def test_another_server_may_share_the_backup_directory(tmp_path: Path) -> None:
+    config = single(tmp_path, "a", backup_dir=str(tmp_path / "backups"))
+    await save_backups_and_lose_the_data(config)
+
+    await start_and_stop(dataclasses.replace(config, name="b", data_dir=str(tmp_path / "b")))
+    await start_and_stop(dataclasses.replace(config, advertise_client_urls=["http://127.0.0.1:1"]))
+
+
+async def test_one_founder_with_backups_keeps_the_others_from_founding(tmp_path: Path, urls: list[str]) -> None:
+    backup_dir = str(tmp_path / "backups")
+    await save_backups_and_lose_the_data(single(tmp_path, "a", backup_dir=backup_dir))
+    members = f"a={urls[0]},b={urls[1]}"
+    with_backups = founder(tmp_path, "a", urls[0], initial_cluster=members, backup_dir=backup_dir)
+    other = founder(tmp_path, "b", urls[1], initial_cluster=members)
+
+    waiting = asyncio.create_task(start_and_stop(other))
+    try:
+        with pytest.raises(BootRefused, match="has saved"):
+            await start_and_stop(with_backups)
+    finally:
+        waiting.cancel()
+        await asyncio.wait([waiting])
+
+    assert not other.started_before
