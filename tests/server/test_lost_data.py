@@ -124,3 +124,23 @@ async def test_one_founder_with_backups_keeps_the_others_from_founding(tmp_path:
         await asyncio.wait([waiting])
 
     assert not other.started_before
+
+
+@pytest.mark.parametrize("flag", ["initial_cluster", "join"])
+async def test_only_one_of_two_servers_that_ran_alone_starts_as_their_cluster(
+    tmp_path: Path, urls: list[str], flag: str
+) -> None:
+    """The first one starts, as nobody responds. The second one joins it once its data is moved aside."""
+    a = founder(tmp_path, "a", urls[0])
+    b = founder(tmp_path, "b", urls[1])
+    await start_and_stop(a)
+    await start_and_stop(b)
+    cluster: dict[str, Any] = {"join": urls} if flag == "join" else {"initial_cluster": f"a={urls[0]},b={urls[1]}"}
+
+    async with serving(dataclasses.replace(a, **cluster)) as first:
+        with pytest.raises(BootRefused, match=f"ran alone, but {urls[0]} is in the cluster"):
+            await start_and_stop(dataclasses.replace(b, **cluster))
+
+        shutil.rmtree(b.directory)
+        async with serving(dataclasses.replace(b, join=urls)) as second:
+            assert second.member.identity.cluster_id == first.member.identity.cluster_id
