@@ -170,3 +170,14 @@ async def test_an_added_member_is_taken_over_only_if_it_has_never_started(
         start.called_by(MEMBER_AT_C)
         responses[C] = MembersResponse(**(added | evidence))
         await assert_waits(start, "has not admitted")
+
+
+async def test_an_added_learner_is_taken_over_only_from_a_member_that_knows_a_leader(tmp_path: Path) -> None:
+    """Member "b" was down while learner 5 joined, voted and lost its disk, so it still lists 5 as new."""
+    outdated = MembersResponse(cluster_id=9, members=[Member(ID=5, peerURLs=[A], isLearner=True)])
+
+    with first_start(tmp_path, {B: outdated}) as start:
+        await assert_waits(start, "it has no leader")
+
+        outdated.leader = 2
+        assert (await start._attempt()).identity.member_id == 5
