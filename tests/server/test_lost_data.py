@@ -1,4 +1,4 @@
-"""Servers that must not start, because they would pose as the cluster that they are not.
+"""Servers that must not start, because they lack data that their clients rely on, or would form a second cluster.
 
 `serving(config)` runs a server in this process. `single` is the configuration of one without a peer port, and `founder`
 that of one with the peer URL `url`.
@@ -16,11 +16,17 @@ from typing import Any
 
 import pytest
 
+from coord._wire.rpc_pb2 import PutRequest
 from coord.server.config.server_config import ServerConfig
 from coord.server.membership import first_start
 from coord.server.membership.bootstrap import BootRefused
 from coord.server.server import Server
+from coord.server.snapshot.recover import Survivor, recover
 from coord.server.snapshot.restore import restore
+from coord.server.storage.errors import WalCorrupted
+from coord.server.storage.files import RealFiles
+from coord.server.storage.wal.format import VERSIONED_MAGIC
+from coord.server.storage.wal.segments import list_segments
 from tests.server.cluster import put
 from tests.server.waiting import until
 from tests.support.servers import Port
@@ -144,3 +150,39 @@ async def test_only_one_of_two_servers_that_ran_alone_starts_as_their_cluster(
         shutil.rmtree(b.directory)
         async with serving(dataclasses.replace(b, join=urls)) as second:
             assert second.member.identity.cluster_id == first.member.identity.cluster_id
+
+
+@pytest.mark.parametrize("flushed", [False, True])
+async def test_garbage_over_the_last_writes_is_refused_until_the_server_is_recovered(
+    tmp_path: Path, flushed: bool
+) -> None:
+    """The second of two writes is overwritten in the log. It survives only if it had reached the database."""
+    config = single(tmp_path, "a")
+    database = Path(config.directory, "member/db")
+    for key in (b"first", b"second"):
+        async with serving(config) as server:
+            await server.member.replica.propose(put=PutRequest(key=key))
+            old_revision = server.member.state.revision
+        if key == b"first":
+            shutil.copytree(database, tmp_path / "old database")
+    if not flushed:
+        shutil.copytree(tmp_path / "old database", database, dirs_exist_ok=True)
+
+    [segment] = (segment.path for segment in list_segments(RealFiles(), Path(config.log_directory)))
+    data = segment.read_bytes()
+    start = data.rindex(VERSIONED_MAGIC, 0, data.rindex(b"second"))
+    damaged = data[:start] + b"\xff" * 4096 + data[start + 4096 :]
+    segment.write_bytes(damaged)
+
+    with pytest.raises((BootRefused, WalCorrupted), match="coord recover"):
+        await start_and_stop(config)
+
+    survivors: list[Survivor] = []
+    old_files = recover(config, confirm=survivors.append)
+    assert survivors[0].damaged_bytes == 4096
+    assert (old_files / "wal" / segment.name).read_bytes() == damaged
+
+    async with serving(config) as server:
+        store = server.member.state.store
+        assert (store.get(b"first") is not None, store.get(b"second") is not None) == (True, flushed)
+        assert server.member.state.revision > old_revision

@@ -18,14 +18,18 @@ from coord.server.config.server_config import ServerConfig
 def recover(data_dir: str, wal_dir: str, yes: bool) -> None:
     """Prepare a surviving member to start a new cluster with its data.
 
-    Use it only if a majority of the members is gone for good. It shows the end of the member's log and asks before it
-    changes anything. Choose the survivor with the highest term, and then the highest index: writes that it has not
-    received are lost.
+    Use it only if a majority of the members is gone for good, or if the end of a single server's log is damaged. It
+    shows the end of the member's log and asks before it changes anything. Choose the survivor with the highest term,
+    and then the highest index: writes that it has not received are lost.
     """
     from coord.server.snapshot import recover as recovery
 
     def ask(survivor: recovery.Survivor) -> None:
         output.line(f"{survivor.identity}: term {survivor.term}, index {survivor.index}")
+        if survivor.damaged_bytes:
+            output.line(
+                f"The last {survivor.damaged_bytes} bytes of the log are unreadable. Writes in them may be lost."
+            )
         confirm("Create a new cluster with this member's data? Writes that it has not received are lost.", yes=yes)
 
     refuse_root(data_dir, wal_dir)
