@@ -1,0 +1,73 @@
+"""Large requests and responses: their limits, and that they neither multiply in memory nor hold up other work.
+
+`server` runs in this process. `call` passes a request to its handlers without a transport, and `http` sends one to its
+client port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from coord._wire.methods import Method
+from coord.server.config.server_config import ServerConfig
+from coord.server.runtime.pending import Pending
+from coord.server.server import Server
+from coord.server.transport import json_gateway
+from tests.server.transport.fakes import FakeCall
+from tests.support.plain_http import fetch
+
+pytestmark = pytest.mark.asyncio_timeout(60)
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[Server]:
+    server = Server(ServerConfig(listen_client_urls=["http://127.0.0.1:0"]), memory=True)
+    try:
+        await server.start()
+        yield server
+    finally:
+        await server.stop()
+    assert server.failure is None
+
+
+async def call(server: Server, method: Method, request: Any) -> Any:
+    table = server._table
+    reply = table.unary(table.routes[method.path])(FakeCall(), request.SerializeToString())
+    return await reply if isinstance(reply, Pending) else reply
+
+
+async def fill(server: Server, count: int, size: int) -> list[bytes]:
+    """Store this many values, and return their keys."""
+    keys = [b"k%03d" % number for number in range(count)]
+    for key in keys:
+        await call(server, methods.KV_PUT, pb.PutRequest(key=key, value=b"v" * size))
+    return keys
+
+
+async def http(server: Server, path: str, body: str) -> tuple[int, str]:
+    return await asyncio.to_thread(fetch, server.urls[0].removeprefix("http://"), path, body)
+
+
+@pytest.mark.parametrize("options", [{}, {"limit": 11}, {"sort_order": "DESCEND"}], ids=str)
+async def test_a_large_range_is_converted_to_json_in_pieces(server: Server, options: dict[str, Any]) -> None:
+    await fill(server, count=12, size=MIB // 2)
+    request = json.dumps({"key": "AA==", "range_end": "AA==", **options})
+    with patch.object(json_gateway, "_WHOLE_RANGE_BYTES", 100 * MIB):
+        whole = await http(server, "/v3/kv/range", request)
+
+    with patch.object(json_gateway, "to_json", wraps=json_gateway.to_json) as conversions:
+        in_pieces = await http(server, "/v3/kv/range", request)
+
+    assert in_pieces == whole
+    assert len(json.loads(whole[1])["kvs"]) == options.get("limit", 12)
+    assert max(len(conversion.args[1]) for conversion in conversions.call_args_list) < 3 * MIB
