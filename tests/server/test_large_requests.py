@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import tracemalloc
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch
+from urllib.parse import urlencode
 
 import pytest
 
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord._wire.methods import Method
+from coord.server.api.v2.keys import _decode_form
 from coord.server.config.server_config import ServerConfig
 from coord.server.runtime.pending import Pending
 from coord.server.server import Server
@@ -71,3 +74,20 @@ async def test_a_large_range_is_converted_to_json_in_pieces(server: Server, opti
     assert in_pieces == whole
     assert len(json.loads(whole[1])["kvs"]) == options.get("limit", 12)
     assert max(len(conversion.args[1]) for conversion in conversions.call_args_list) < 3 * MIB
+
+
+@pytest.mark.parametrize("offset", range(3))
+def test_a_v2_form_needs_memory_in_proportion_to_its_size(offset: int) -> None:
+    """The offsets make the slices in which it is decoded end at each position of an escape."""
+    value = "x" * offset + "€" * 100_000 + " +%"
+    form = urlencode([("value", value), ("value", "repeated"), ("dir", "")])
+
+    tracemalloc.start()
+    try:
+        fields = _decode_form(form)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert fields == {"value": value, "dir": ""}
+    assert peak < 15 * len(form)
