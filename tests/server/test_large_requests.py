@@ -91,3 +91,37 @@ def test_a_v2_form_needs_memory_in_proportion_to_its_size(offset: int) -> None:
 
     assert fields == {"value": value, "dir": ""}
     assert peak < 15 * len(form)
+
+
+def nested(*widths: int, last: int = 0) -> pb.TxnRequest:
+    """Return a tree of empty transactions with this many on each level, and `last` more in the top one's `failure`."""
+    request = pb.TxnRequest()
+    for width in reversed(widths):
+        request = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)] * width)
+    request.failure.extend([pb.RequestOp(request_txn={})] * last)
+    return request
+
+
+async def test_a_transaction_is_limited_on_all_levels_together(server: Server) -> None:
+    """32 + 32 * 31 + 32 * 31 * 32 is 32,768. Larger ones are refused before they are validated."""
+    assert (await call(server, methods.KV_TXN, nested(32, 31, 32))).succeeded
+
+    for request in (nested(32, 31, 32, last=1), nested(42, 40, 20, 10), nested(327_680)):
+        with patch("coord.server.api.kv.check_txn") as validation, pytest.raises(Refused) as refused:
+            await call(server, methods.KV_TXN, request)
+        assert refused.value.status == statuses.TOO_MANY_OPS
+        validation.assert_not_called()
+
+
+async def test_large_transactions_that_arrive_together_let_other_work_in_between(server: Server) -> None:
+    order = []
+
+    def validate(*_: object) -> list[bytes]:
+        order.append("transaction")
+        asyncio.get_running_loop().call_soon(order.append, "other")
+        return []
+
+    with patch("coord.server.api.kv.check_txn", validate):
+        await asyncio.gather(*(call(server, methods.KV_TXN, nested(40, 40)) for _ in range(3)))
+
+    assert order == ["transaction", "other"] * 3
