@@ -16,14 +16,19 @@ from urllib.parse import urlencode
 
 import pytest
 
+import coord
+from coord._core.ops import Put
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord._wire.methods import Method
+from coord._wire.mvcc_pb2 import KeyValue
+from coord.errors import RequestTooLarge
 from coord.server.api.v2.keys import _decode_form
 from coord.server.config.server_config import ServerConfig
 from coord.server.runtime.pending import Pending
 from coord.server.server import Server
 from coord.server.transport import json_gateway
+from tests.server.api.harness import enable_users
 from tests.server.transport.fakes import FakeCall
 from tests.support.plain_http import fetch
 
@@ -45,7 +50,7 @@ async def server() -> AsyncIterator[Server]:
 
 async def call(server: Server, method: Method, request: Any) -> Any:
     table = server._table
-    reply = table.unary(table.routes[method.path])(FakeCall(), request.SerializeToString())
+    reply = table.unary(table.routes[method.path])(FakeCall(("token", "root")), request.SerializeToString())
     return await reply if isinstance(reply, Pending) else reply
 
 
@@ -125,3 +130,37 @@ async def test_large_transactions_that_arrive_together_let_other_work_in_between
         await asyncio.gather(*(call(server, methods.KV_TXN, nested(40, 40)) for _ in range(3)))
 
     assert order == ["transaction", "other"] * 3
+
+
+def keeping(keys: list[bytes]) -> pb.TxnRequest:
+    """Return a transaction that keeps these values, on its second level and in both branches."""
+    puts = [{"request_put": {"key": key, "ignore_value": True}} for key in keys]
+    return pb.TxnRequest(success=[{"request_txn": {"success": puts, "failure": puts}}])
+
+
+@pytest.mark.parametrize("authentication", [False, True])
+async def test_a_write_that_keeps_values_has_an_entry_of_their_size(server: Server, authentication: bool) -> None:
+    """Backpressure counts the bytes of entries. None is padded beyond the limit of a request."""
+    keys = await fill(server, count=3, size=MIB)
+    replica = server.member.replica
+    if authentication:
+        await enable_users(server.member)
+        server.member.state.auth.logins.add("root", "root")
+
+    with patch.object(replica, "_enqueue", wraps=replica._enqueue) as entries:
+        await call(server, methods.KV_PUT, pb.PutRequest(key=keys[0], ignore_value=True))
+        await call(server, methods.KV_TXN, keeping(keys[:1]))
+        await call(server, methods.KV_TXN, keeping(keys))
+
+    assert [round(len(entry.args[2]) / MIB, 2) for entry in entries.call_args_list] == [1, 1, 1.5]
+    stored = KeyValue.FromString(server.member.state.store.get(keys[0]))
+    assert (stored.version, len(stored.value)) == (4, MIB)
+
+
+async def test_a_transaction_may_keep_16_mib(server: Server) -> None:
+    keys = await fill(server, count=17, size=MIB - 100)
+    assert (await call(server, methods.KV_TXN, keeping(keys[:16]))).succeeded
+
+    async with coord.aio.connect(server.urls[0], timeout=30) as client:
+        with pytest.raises(RequestTooLarge, match="keeps with ignore_value"):
+            await client.txn(then=[Put(key, ignore_value=True) for key in keys])

@@ -59,7 +59,7 @@ class MemberApi:
         return response
 
 
-async def enable_users(api: MemberApi) -> None:
+async def enable_users(api: MemberApi | LocalMember) -> None:
     """Add the user root, and enable authentication."""
     api.replica.propose(user_add=pb.AuthUserAddRequest(name="root"))
     api.replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
