@@ -10,18 +10,21 @@ import asyncio
 import json
 import tracemalloc
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, closing
 from typing import Any
 from unittest.mock import patch
 from urllib.parse import urlencode
 
+import h11
 import pytest
 
 import coord
 from coord._core.ops import Put
-from coord._wire import methods
+from coord._wire import methods, statuses
 from coord._wire import rpc_pb2 as pb
 from coord._wire.methods import Method
 from coord._wire.mvcc_pb2 import KeyValue
+from coord._wire.statuses import Refused
 from coord.errors import RequestTooLarge
 from coord.server.api.v2.keys import _decode_form
 from coord.server.config.server_config import ServerConfig
@@ -31,6 +34,7 @@ from coord.server.transport import json_gateway
 from tests.server.api.harness import enable_users
 from tests.server.transport.fakes import FakeCall
 from tests.support.plain_http import fetch
+from tests.support.servers import Port
 
 pytestmark = pytest.mark.asyncio_timeout(60)
 
@@ -163,4 +167,34 @@ async def test_a_transaction_may_keep_16_mib(server: Server) -> None:
 
     async with coord.aio.connect(server.urls[0], timeout=30) as client:
         with pytest.raises(RequestTooLarge, match="keeps with ignore_value"):
-            await client.txn(then=[Put(key, ignore_value=True) for key in keys])
+            await client.txn().then(*(Put(key, ignore_value=True) for key in keys)).commit()
+
+
+async def test_requests_to_the_metrics_port_that_arrive_together_let_other_work_in_between() -> None:
+    order = []
+
+    def parse(connection: h11.Connection, real: Any = h11.Connection.next_event) -> Any:
+        event = real(connection)
+        if isinstance(event, h11.Request):
+            order.append("request")
+            asyncio.get_running_loop().call_soon(order.append, "other")
+        return event
+
+    async with AsyncExitStack() as stack:
+        port = stack.enter_context(closing(Port())).number
+        config = ServerConfig(
+            listen_client_urls=["http://127.0.0.1:0"], listen_metrics_urls=[f"http://127.0.0.1:{port}"]
+        )
+        server = Server(config, memory=True)
+        stack.push_async_callback(server.stop)
+        await server.start()
+
+        connections = [await asyncio.open_connection("127.0.0.1", port) for _ in range(5)]
+        stack.enter_context(patch.object(h11.Connection, "next_event", parse))
+        for _, writer in connections:
+            stack.callback(writer.close)
+            writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        for reader, _ in connections:
+            assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
+
+    assert order == ["request", "other"] * 5
