@@ -430,6 +430,13 @@ def test_a_unit_notifies_systemd_that_it_is_ready(host: Host, unit: str, instanc
         assert systemd.recv(100) == b"STOPPING=1"
 
 
+def test_the_units_use_only_specifiers_that_systemd_249_knows() -> None:
+    """An unknown specifier, such as the %d of systemd 251, makes a unit invalid."""
+    texts = [path.read_text() for path in DEPLOY.rglob("*.service")] + code_blocks("deployment.md", "Console")
+
+    assert set(re.findall("%(.)", "".join(texts).replace("=%s", ""))) <= set("%Hi")
+
+
 UNITS = (
     "systemd/coord.service systemd/coord-proxy@.service systemd/coord-console.service "
     "etcd/coord-backup.service etcd/coord-history@.service"
