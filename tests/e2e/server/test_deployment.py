@@ -256,6 +256,19 @@ def test_the_application_of_compose_has_a_user_after_the_steps_for_the_console(h
     compose.start("app").wait_for("leads and counts", PATIENCE)
 
 
+def test_compose_needs_the_data_directory_for_etcd_but_not_for_a_restore() -> None:
+    """Docker creates the missing source of a mount, unless the mount has `create_host_path: false`."""
+    services = yaml.safe_load((DEPLOY / "etcd/compose.yaml").read_text())["services"]
+
+    def required(service: str) -> list[str]:
+        mounts = [mount for mount in services[service]["volumes"] if isinstance(mount, dict)]
+        return [mount["source"] for mount in mounts if mount["bind"]["create_host_path"] is False]
+
+    assert required("etcd") == re.findall("^ExecStartPre=ls -d (.*)", (DEPLOY / "etcd/etcd.conf").read_text(), re.M)
+    assert required("restore") == []
+    assert services["restore"]["profiles"], "otherwise `up` would start it as a second etcd"
+
+
 class StatefulSet:
     """Runs kubernetes.yaml as Kubernetes would."""
 
