@@ -61,6 +61,9 @@ spec:
   serviceName: coord-members
   replicas: 3 # as many as in ETCD_INITIAL_CLUSTER
   podManagementPolicy: Parallel # the first member cannot become ready alone
+  # With Parallel, a rolling update would stop a member while another is down, whatever the disruption budget says.
+  # Evict the pods instead; see "Restart or upgrade the members" in the guide. The null removes a default of Kubernetes.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   minReadySeconds: 10
   selector:
     matchLabels: {app.kubernetes.io/name: coord}

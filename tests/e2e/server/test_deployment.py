@@ -352,6 +352,7 @@ def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: H
     assert headless["selector"] == budget["selector"]["matchLabels"] == members.spec["template"]["metadata"]["labels"]
     assert budget["maxUnavailable"] < members.spec["replicas"] / 2
     assert members.spec["podManagementPolicy"] == "Parallel"
+    assert members.spec["updateStrategy"]["type"] == "OnDelete"  # a rolling update would ignore the budget
 
     pods = [members.start(number) for number in range(members.spec["replicas"])]
     for pod in pods:
