@@ -47,7 +47,7 @@ spec:
     - ports: [{port: client}]
       from:
         - podSelector: {}
-    - ports: [{port: metrics}] # a flood here can stall the server
+    - ports: [{port: metrics}] # a flood here delays the probes
       from:
         - podSelector: {}
         - namespaceSelector:
