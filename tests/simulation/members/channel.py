@@ -89,7 +89,9 @@ class Channel:
         async with self._connecting:
             if self._connection is None or self._connection.exchange.exhausted:
                 try:
-                    _, self._connection = await asyncio.get_running_loop().create_connection(Connection, *self._address)
+                    loop = asyncio.get_running_loop()
+                    async with asyncio.timeout(10):  # a machine that has died for good never responds
+                        _, self._connection = await loop.create_connection(Connection, *self._address)
                 except OSError:
                     raise Refused(UNREACHABLE) from None
 
