@@ -3,8 +3,6 @@
 Each runs in a child process. A suite calls its methods, and waits for the events that its subscriptions report.
 """
 
-# pyright: reportMissingImports=false
-
 from __future__ import annotations
 
 import json

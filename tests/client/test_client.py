@@ -115,7 +115,7 @@ def test_invalid_arguments_are_refused() -> None:
     with pytest.raises(UsageError):
         Client("a", timeout=-1)
     with pytest.raises(UsageError):
-        Client("a", namespace=5)  # type: ignore[arg-type]  # the point of the test
+        Client("a", namespace=5)
 
 
 def test_no_secret_in_repr() -> None:

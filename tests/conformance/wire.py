@@ -235,7 +235,7 @@ class Wire:
 
     def alarm(self, action: int = 0, member: int = 0, alarm: int = 0) -> rpc_pb2.AlarmResponse:
         """Maintenance.Alarm."""
-        request = rpc_pb2.AlarmRequest(action=action, memberID=member, alarm=alarm)  # type: ignore[arg-type] # by number
+        request = rpc_pb2.AlarmRequest(action=action, memberID=member, alarm=alarm)
         return self.call(methods.ALARM, request)
 
 

@@ -48,7 +48,7 @@ def test_later_calls_do_not_change_a_built_transaction() -> None:
 def test_when_accepts_only_conditions(wrong: object) -> None:
     """The last case is the function `exists` itself, which the caller has forgotten to call."""
     with pytest.raises(UsageError):
-        TxnBuilder().when(wrong)  # type: ignore[arg-type]  # the point of the test
+        TxnBuilder().when(wrong)
 
 
 @pytest.mark.parametrize("wrong", [None, "k", exists("a"), TxnBuilder()])
@@ -56,4 +56,4 @@ def test_then_and_otherwise_accept_only_operations(wrong: object) -> None:
     """A condition is not an operation, and neither is a builder, in contrast to its `op`."""
     for add in (TxnBuilder().then, TxnBuilder().otherwise):
         with pytest.raises(UsageError):
-            add(wrong)  # type: ignore[arg-type]  # the point of the test
+            add(wrong)

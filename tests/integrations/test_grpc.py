@@ -140,7 +140,7 @@ def test_the_delay_between_connection_attempts_is_limited(
     assert limit((option, 30_000)) == 30_000
 
 
-class Tracer(grpc.UnaryUnaryClientInterceptor):  # type: ignore[misc]  # gRPC has no types
+class Tracer(grpc.UnaryUnaryClientInterceptor):
     def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
         return continuation(client_call_details, request)
 

@@ -38,7 +38,7 @@ def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: C
         then()
         raise OutcomeUnknown("response lost")
 
-    client._commit = lossy  # type: ignore[method-assign]  # stands in for the network
+    client._commit = lossy
 
 
 def sandbox_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Sandbox:

@@ -34,13 +34,13 @@ from tests.support.direct_backend import DirectBackend, Sandbox
 class Client(DirectBackend):
     """A client with transactions."""
 
-    stm: Any = Recipes.stm  # pyright: ignore[reportAttributeAccessIssue]  # its self is a protocol
+    stm: Any = Recipes.stm
 
 
 class AsyncClient(DirectBackend):
     """An asyncio client with transactions."""
 
-    stm: Any = AsyncRecipes.stm  # pyright: ignore[reportAttributeAccessIssue]  # its self is a protocol
+    stm: Any = AsyncRecipes.stm
 
 
 def value(sandbox: Sandbox, key: bytes) -> bytes | None:

@@ -11,7 +11,7 @@ import sys
 
 if __name__ == "__main__":
     # structlog imports rich if it can, for a format that the server never uses.
-    sys.modules["rich"] = None  # type: ignore[assignment]  # None makes the import fail
+    sys.modules["rich"] = None
 
     # Imports leave little garbage, and the server would freeze their objects anyway.
     gc.disable()

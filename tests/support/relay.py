@@ -50,7 +50,7 @@ def _writes(txn: rpc_pb2.TxnRequest) -> bool:
     return False
 
 
-class Relay(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no types
+class Relay(grpc.GenericRpcHandler):
     """Forwards calls to `target`.
 
     Attributes:

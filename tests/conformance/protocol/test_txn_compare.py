@@ -78,13 +78,13 @@ def test_values_compare_as_unsigned_bytes(wire, prefix, smaller, larger):
 
 def test_unknown_target_is_true(wire, stored):
     """There is no target 9. etcd treats the two sides as equal, so EQUAL holds whatever the operand is."""
-    odd = rpc_pb2.Compare(key=stored.key, target=9, result="EQUAL", version=-5)  # type: ignore[arg-type] # by number
+    odd = rpc_pb2.Compare(key=stored.key, target=9, result="EQUAL", version=-5)
     assert holds(wire, odd)
 
 
 def test_unknown_result_is_true(wire, stored):
     """There is no operator 9. etcd lets such a comparison hold whatever the operand is."""
-    odd = rpc_pb2.Compare(key=stored.key, target="VERSION", result=9, version=-5)  # type: ignore[arg-type] # by number
+    odd = rpc_pb2.Compare(key=stored.key, target="VERSION", result=9, version=-5)
     assert holds(wire, odd)
 
 

@@ -11,7 +11,7 @@ import grpc
 from coord._wire import rpc_pb2
 
 
-class RefusingProxy(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc has no type hints
+class RefusingProxy(grpc.GenericRpcHandler):
     """Forwards all calls to one server.
 
     Attributes:

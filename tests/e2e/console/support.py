@@ -114,7 +114,7 @@ def sample_data(client: coord.Client) -> Iterator[None]:
         for service, count in (("checkout", 4), ("catalog", 3), ("payments", 2)):
             for n in range(1, count + 1):
                 options = {"id": f"{service}-{n}", "zone": f"eu-{n % 2 + 1}", "metadata": {"version": "2.4.1"}}
-                stack.enter_context(client.register(service, f"{service}-{n}.internal:8080", **options))  # type: ignore[arg-type]  # mixed values
+                stack.enter_context(client.register(service, f"{service}-{n}.internal:8080", **options))
 
         # One instance deregisters, one is drained, and one vanishes.
         with client.register("catalog", "catalog-9.internal:8080", id="catalog-9"):

@@ -53,7 +53,7 @@ class Account(Base):
     balance: Mapped[int]
 
 
-class DjangoAccount(models.Model):  # type: ignore[misc]  # Django has no types
+class DjangoAccount(models.Model):
     id = models.IntegerField(primary_key=True)
     balance = models.IntegerField()
 

@@ -22,4 +22,4 @@ def put(self: Any, queue: str, payload: object, **_: object) -> None:
     file.rename(f"{file}.{queue}.msg")
 
 
-Channel._put = put  # type: ignore[method-assign]  # that is the point
+Channel._put = put

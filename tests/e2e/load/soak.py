@@ -106,7 +106,7 @@ class Soak:
                 stack.callback(watcher.stop)
             with contextlib.ExitStack() as users:
                 for user in (self._writer, self._leaver, *self._holders, *self._recorders, *self._workers):
-                    users.callback(user.stop)  # type: ignore[attr-defined]  # they have no common base class
+                    users.callback(user.stop)
 
             with Client(self._endpoints) as client:
                 until(lambda: not client.range(PREFIX + b"left/", prefix=True).items, "leases to end", 30)

@@ -23,6 +23,6 @@ if __name__ == "__main__":
         hangs.set()
         print(HANG_MESSAGE, flush=True)
 
-    RealFile.sync = sync_or_hang  # type: ignore[method-assign, assignment]  # no disk hangs at will
+    RealFile.sync = sync_or_hang
     signal.signal(signal.SIGUSR1, hang)
     runpy.run_module("coord.server", run_name="__main__", alter_sys=True)

@@ -122,7 +122,7 @@ class Handler:
             raise Interrupted  # this also stops the profiler
 
 
-class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
+class Client(DirectBackend, Recipes):
     """The test decides when its background tasks run."""
 
     running = True  # it is also the handle of those tasks, which finish only after `stop` has returned
@@ -206,7 +206,7 @@ def test_a_pick_without_an_instance_does_not_swallow_the_exception_of_a_signal_h
 # --- cancellations
 
 
-class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # as above
+class AsyncClient(DirectBackend, AsyncRecipes):
     """Every request and wait yields to the event loop, so that the task can be cancelled there."""
 
     def __init__(self, sandbox: Sandbox, prepared: object) -> None:

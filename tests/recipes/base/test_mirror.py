@@ -139,7 +139,7 @@ def test_changes_between_the_read_and_the_watch_are_seen() -> None:
         register(sandbox, A)
         return found
 
-    sandbox.server.range = range_  # type: ignore[method-assign]  # another client registers concurrently
+    sandbox.server.range = range_
     assert step(mirror) == []
     assert step(mirror) == [(JOINED, "a")]
 

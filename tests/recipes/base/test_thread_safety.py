@@ -65,7 +65,7 @@ class Halfway:
         self._sends = threading.Event()
         self._proceed = threading.Event()
         self._running: Future[object] | None = None
-        client._commit = self._commit  # type: ignore[method-assign]  # the network between
+        client._commit = self._commit
 
     def begin(self) -> None:
         self._running = self._other.submit(self._work)

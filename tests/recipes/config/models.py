@@ -101,7 +101,7 @@ def layers(model: Any, *below: Layer) -> Layers:
     """Return the layers of a model. Their attribute `unknown` collects the keys that are not fields."""
     unknown: list[str] = []
     result = Layers(model, schema_of(model), below, unknown.append)
-    result.unknown = unknown  # type: ignore[attr-defined]  # for the test to look at
+    result.unknown = unknown
     return result
 
 

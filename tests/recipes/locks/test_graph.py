@@ -226,13 +226,13 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
 
     async def read_and_compact(request: object, **rest: object) -> object:
         """Compact the revision of the first page, before the second page is read."""
-        client.range = original  # type: ignore[method-assign]  # the first read only
-        response = await original(request, **rest)  # type: ignore[arg-type]  # as it came
+        client.range = original
+        response = await original(request, **rest)
         sandbox.server.put(b"x", b"")
         sandbox.server.compact()
         return response
 
-    client.range = read_and_compact  # type: ignore[method-assign,assignment]  # the network between
+    client.range = read_and_compact
     graph = run_blocking(read_graph(client, "shop/", deadline=None))
 
     (state,) = graph.locks

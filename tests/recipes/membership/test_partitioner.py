@@ -411,11 +411,11 @@ def test_invalid_arguments() -> None:
 
     for shards in (0, True, "4", 100_001):
         with pytest.raises(UsageError):
-            Partitioner(client, "orders", shards)  # type: ignore[arg-type]  # that is the point
+            Partitioner(client, "orders", shards)
 
     for wrong in ({"name": ""}, {"name": b"x"}, {"grace": -1}, {"ttl": 0}):
         with pytest.raises(UsageError):
-            Partitioner(client, **{"name": "orders", "shards": 4, **wrong})  # type: ignore[arg-type]  # as above
+            Partitioner(client, **{"name": "orders", "shards": 4, **wrong})
 
     part = Partitioner(client, "orders", shards=4)
     assert part.name == "orders"

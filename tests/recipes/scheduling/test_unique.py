@@ -182,7 +182,7 @@ def test_wrong_arguments() -> None:
             Unique(client, "sync", period=period)
 
     with pytest.raises(UsageError, match="on_conflict"):
-        Unique(client, "sync", on_conflict="ignore")  # type: ignore[arg-type]  # that is the point
+        Unique(client, "sync", on_conflict="ignore")
     with pytest.raises(UsageError, match="a job"):
         Unique(client, "")
     with pytest.raises(UsageError, match="coroutine function"):

@@ -20,7 +20,7 @@ from coord.server.config.urls import Url, parse_url
 def refusal(**settings: object) -> str:
     """Return the message with which these settings are refused."""
     with pytest.raises(ConfigError) as caught:
-        ServerConfig(**settings).validate()  # type: ignore[arg-type]  # the tests pass what a user may pass
+        ServerConfig(**settings).validate()
     return str(caught.value)
 
 

@@ -60,8 +60,8 @@ class WatchedStore:
 
 def create(key: bytes = b"", range_end: bytes = b"", filters: Iterable[int] = (), **fields: int) -> WatchCreateRequest:
     """Return a request that creates a watcher."""
-    request = WatchCreateRequest(key=key, range_end=range_end, **fields)  # type: ignore[arg-type]  # options by name
-    request.filters.extend(filters)  # type: ignore[arg-type]  # options by name
+    request = WatchCreateRequest(key=key, range_end=range_end, **fields)
+    request.filters.extend(filters)
     return request
 
 

@@ -119,7 +119,7 @@ async def lose_disk(run: Simulation, victim: Machine, seconds: float) -> None:
 async def replace_in_turn(run: Simulation, victim: Machine, seconds: float) -> None:
     """Wipe members one after another, each as soon as the previous one is ready."""
     for machine in run.random.sample(run.members(), min(3, len(run.members()))):
-        if await _wait_for(lambda machine=machine: can_spare(run, machine)):  # type: ignore[misc]  # a default argument
+        if await _wait_for(lambda machine=machine: can_spare(run, machine)):
             _wipe(run, machine)
             machine.start()
 
@@ -144,7 +144,7 @@ async def autoscale(run: Simulation, victim: Machine, seconds: float) -> None:
             if any(machine.may_vote and not (machine.ready and machine.in_service) for machine in run.machines):
                 await asyncio.sleep(_NOTICE_SECONDS)
             (new := _add_joiner(run)).start()
-            await _wait_for(lambda new=new: new.ready)  # type: ignore[misc]  # a default argument
+            await _wait_for(lambda new=new: new.ready)
             _destroy(run, new)
         run.autoscaling = False
 

@@ -45,7 +45,7 @@ def test_requests() -> None:
         transactions.append(request)
         return original_txn(request)
 
-    scenario.world.server.txn = counted_txn  # type: ignore[method-assign, assignment]  # only counts
+    scenario.world.server.txn = counted_txn
 
     reads: list[object] = []
     original_range = scenario.world.server.range
@@ -54,7 +54,7 @@ def test_requests() -> None:
         reads.append(request)
         return original_range(request)
 
-    scenario.world.server.range = counted_range  # type: ignore[method-assign, assignment]  # only counts
+    scenario.world.server.range = counted_range
 
     scenario.run()
 

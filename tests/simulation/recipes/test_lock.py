@@ -34,9 +34,9 @@ class Crowd(LockScenario):
 
         def send(client: int, request: object, *rest: object) -> object:
             self.sent[self.entered[-1]] += 1
-            return original(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
+            return original(client, request, *rest)
 
-        world.net.send = send  # type: ignore[assignment]  # only counts
+        world.net.send = send
         world.woken_checks.append(lambda *_: self.woken.update([world.server.machine.revision]))
 
     async def body(self, client: SimClient, guard: GuardBase, hold: float) -> None:

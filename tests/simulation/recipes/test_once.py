@@ -22,9 +22,9 @@ def test_requests() -> None:
 
     def send(client: int, request: object, *rest: object) -> object:
         sent.append(request)
-        return original(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
+        return original(client, request, *rest)
 
-    scenario.world.net.send = send  # type: ignore[assignment]  # only counts
+    scenario.world.net.send = send
     scenario.run()
 
     # A read, the session grant, the creation, the start and end records, and the release.

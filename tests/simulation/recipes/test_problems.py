@@ -62,7 +62,7 @@ class Process:
             wake=self.client._wake, clock=self.world.clock.now, lease_ids=self.client.next_lease, process_keys=True
         )
         self._call_for = self.client._call_for
-        self.client._call_for = self._record  # type: ignore[method-assign]  # to see the keeper's requests
+        self.client._call_for = self._record
         self._write_call: Callable[[], Any] | None = None
         self.world.interfere = self._apply_fault
 
@@ -271,7 +271,7 @@ def test_a_denied_write_is_repeated_once_a_minute_and_costs_no_lease() -> None:
     def deny(_txn: object) -> None:
         raise PermissionDenied("permission denied")
 
-    process.world.server.txn = deny  # type: ignore[method-assign, assignment]
+    process.world.server.txn = deny
     report = new_report(process.backend)
     report.set(PROBLEM)
     process.wait(150)

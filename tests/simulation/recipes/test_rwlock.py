@@ -20,9 +20,9 @@ def requests_of(scenario: RWLockScenario) -> int:
 
     def send(client: int, request: object, *rest: object) -> object:
         counted.append(request)
-        return original(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
+        return original(client, request, *rest)
 
-    scenario.world.net.send = send  # type: ignore[assignment]  # only counts
+    scenario.world.net.send = send
     scenario.run()
     return len(counted)
 

@@ -440,7 +440,7 @@ def test_responses_are_written_together() -> None:
     server = EchoServer()
     loop = Loop()
     network = Counting()
-    served = Connection(server, loop)  # type: ignore[arg-type]  # as much of a loop as it needs
+    served = Connection(server, loop)
     network.connection = served
     served.connection_made(network)
 

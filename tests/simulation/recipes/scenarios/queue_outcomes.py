@@ -76,7 +76,7 @@ class OutcomeScenario(QueueScenario):
         def send_signed(client: int, request: Callable[[], Any], *rest: Any) -> Any:
             return send(client, partial(apply, client, request), *rest)
 
-        self.world.net.send = send_signed  # type: ignore[assignment]  # only observes
+        self.world.net.send = send_signed
 
     def _commit(self, revision: int, events: list[WatchEvent]) -> None:
         dead = self.model.standing("dead")
