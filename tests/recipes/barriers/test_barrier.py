@@ -261,3 +261,26 @@ def test_a_barrier_leaves_a_key_only_while_it_is_in_use_or_broken() -> None:
     assert complete_round(arrive()) == [0, 1]
     Barrier(sandbox.client(), "step", 2).abort()
     assert len(keys_a_minute_later()) == 1
+
+
+def test_an_old_error_does_not_reset_a_later_round_with_the_same_number() -> None:
+    sandbox = Sandbox()
+    late = Barrier(sandbox.client(), "step", parties=1)
+    late.abort()
+    with pytest.raises(BarrierBroken) as caught:
+        late.wait()
+
+    # Others reset and pass the barrier. After a pause, its rounds are numbered from 1 again.
+    other = Barrier(sandbox.client(), "step", parties=1)
+    other.reset(caught.value)
+    other.wait()
+    while sandbox.server.keys(STEP):
+        sandbox.clock.advance(1)
+        for client in sandbox.clients:
+            client.keep()
+        sandbox.server.expire()
+
+    _waiting = waiting_party(sandbox)
+    assert other.n_waiting == 1
+    late.reset(caught.value)
+    assert other.n_waiting == 1
