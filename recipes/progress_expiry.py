@@ -14,6 +14,7 @@ it is first found idle, and is deleted only when that is due.
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 from collections import defaultdict
@@ -23,6 +24,7 @@ from coord._core.keys import prefix_end
 from coord._core.model import KeyValue
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Target, Txn, exists, missing, unchanged
 from coord.recipes._base.keys import all_of, milliseconds
+from coord.recipes._base.records import none_if_invalid
 from coord.recipes._base.retry import Retrier
 
 ROOT: Final = b"coord/progress/"
@@ -61,11 +63,36 @@ async def delete_expired(retrier: Retrier, now: float) -> int:
             by_job[ROOT + name + b"/"].append(entry)
 
     if by_job:
-        await retrier.txn(Txn(then=tuple(_process(job, entries, now) for job, entries in by_job.items())))
+        replaced = await _find_replaced(retrier, by_job)
+        await retrier.txn(Txn(then=tuple(_process(job, entries, replaced, now) for job, entries in by_job.items())))
     return due.header.revision
 
 
-def _process(job: bytes, entries: list[KeyValue], now: float) -> Txn:
+async def _find_replaced(retrier: Retrier, by_job: dict[bytes, list[KeyValue]]) -> set[bytes]:
+    """Return the keys of the attempts that began before the one that was the last to end their part.
+
+    The order of the writes does not show that, because a stalled worker can end after its replacement.
+    """
+    last_ended: dict[bytes, Get] = {}  # by the key of an attempt
+    for job, entries in by_job.items():
+        for entry in entries:
+            part, _, _ = _part_and_run(job, entry.value).partition(b"/")
+            ended = all_of(job + ENDED + part + b"/")
+            last_ended[entry.value] = Get(*ended, limit=1, order=Order.DESCEND, target=Target.MOD)
+
+    reads = tuple(dict.fromkeys([*map(Get, last_ended), *last_ended.values()]))
+    result = await retrier.txn(Txn(then=reads))
+    began = {read: _began_at(result.range(position).first) or 0 for position, read in enumerate(reads)}
+    return {key for key, last in last_ended.items() if began[Get(key)] < began[last]}
+
+
+@none_if_invalid
+def _began_at(attempt: KeyValue | None) -> int:
+    """Return the revision at which an attempt began, or 0 if it is missing."""
+    return 0 if attempt is None else int(json.loads(attempt.value)["since"])
+
+
+def _process(job: bytes, entries: list[KeyValue], replaced: set[bytes], now: float) -> Txn:
     """Return the request that deletes a job if it is idle, and otherwise decides on each part. The newest is first."""
     idle_entries = [entry for entry in entries if entry.key.endswith(_IDLE)]
     newest, *_ = idle_entries or entries
@@ -73,29 +100,32 @@ def _process(job: bytes, entries: list[KeyValue], now: float) -> Txn:
     is_over = is_idle if idle_entries else (*is_idle, _unwritten(job + BEGUN))
 
     mark_as_idle = Txn(compares=is_idle, then=(_new_entry(job, now, _IDLE),))
-    parts = [_keep_or_delete(job, entry, now) for entry in entries if entry not in idle_entries]
+    parts = [_keep_or_delete(job, entry, replaced, now) for entry in entries if entry not in idle_entries]
     decide = Txn(compares=is_over, then=(Delete(*all_of(job)),), otherwise=(mark_as_idle, *parts))
 
     # The condition fails if another worker, or an earlier copy of this request, has processed these entries.
     return Txn(compares=(unchanged(newest.key, newest),), then=(decide, *(Delete(entry.key) for entry in entries)))
 
 
-def _keep_or_delete(job: bytes, entry: KeyValue, now: float) -> Txn:
+def _keep_or_delete(job: bytes, entry: KeyValue, replaced: set[bytes], now: float) -> Txn:
     """Return the request for a due entry whose job goes on."""
     key = entry.value
-    _, _, part_and_run = key.removeprefix(job).partition(b"/")
-    part, _, _ = part_and_run.partition(b"/")
     age = int(match[1]) if (match := _POSTPONED.search(entry.key)) else 1
 
     if_over: Op = Delete(key)
-    if age < MAX_AGE_HOURS:
+    if age < MAX_AGE_HOURS and key not in replaced:
         next_age = min(2 * age, MAX_AGE_HOURS)
         postpone = _new_entry(key, now + (next_age - age - 1) * HOUR, b"-%dh" % next_age)
-        not_replaced = _unwritten(job + ENDED + part + b"/", since=entry.mod_revision)
-        if_over = Txn(compares=(exists(key), not_replaced), then=(postpone,), otherwise=(if_over,))
+        if_over = Txn(compares=(exists(key),), then=(postpone,))
 
     # A part that still runs does not age. It keeps an entry, so that its job is deleted even if it crashes.
-    return Txn(compares=(missing(job + LIVE + part_and_run),), then=(if_over,), otherwise=(_new_entry(key, now),))
+    live_key = job + LIVE + _part_and_run(job, key)
+    return Txn(compares=(missing(live_key),), then=(if_over,), otherwise=(_new_entry(key, now),))
+
+
+def _part_and_run(job: bytes, key: bytes) -> bytes:
+    """Return what follows the stage in a key of the job."""
+    return key.removeprefix(job).partition(b"/")[2]
 
 
 def _new_entry(key: bytes, at: float, suffix: bytes = b"") -> Put:

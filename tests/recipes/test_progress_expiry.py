@@ -81,6 +81,25 @@ def test_a_retry_after_an_idle_hour_keeps_the_job(site):
     assert site.parts() == {"bad": PartState.FAILED, "crashed": PartState.FINISHED}
 
 
+@pytest.mark.parametrize("outcome", [PartState.FINISHED, PartState.FAILED, PartState.VANISHED])
+def test_a_retry_outlasts_an_earlier_attempt_that_ends_after_it(site, outcome):
+    with site.job("slow"):
+        stalled = site.job("retried").begin()
+        if outcome is PartState.FINISHED:
+            site.job("retried").begin().finish()
+            stalled.fail("lost its lock")
+        elif outcome is PartState.FAILED:
+            site.job("retried").begin().fail("corrupt")
+            stalled.finish()
+        else:
+            crash(site.sandbox, "import", "retried")
+            stalled.finish()
+
+        assert site.parts()["retried"] is outcome
+        site.wait(5 * 60)
+        assert site.parts()["retried"] is outcome
+
+
 def test_the_first_part_of_the_next_night_deletes_a_large_job(site):
     for _ in range(3 * BATCH):
         site.job().begin().finish()
@@ -88,7 +107,7 @@ def test_the_first_part_of_the_next_night_deletes_a_large_job(site):
     site.now += DAY * 60
     site.client.requests.clear()
     with site.job("first"):
-        assert len(site.client.requests) == 3, "expected a read, a cleanup and the write of the start"
+        assert len(site.client.requests) == 4, "expected two reads, a cleanup and the write of the start"
         assert site.parts() == {"first": PartState.RUNNING}
 
 
