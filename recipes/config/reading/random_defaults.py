@@ -15,8 +15,9 @@ from uuid import UUID
 
 from coord.errors import ConfigInvalid
 from coord.recipes.config.model.nodes import Leaf, Record
+from coord.recipes.config.model.paths import parent_paths
 from coord.recipes.config.model.type_info import is_pydantic
-from coord.recipes.config.model.values import secrets_in
+from coord.recipes.config.model.values import as_record, given_fields, secrets_in, value_at
 from coord.recipes.config.reading.merging import MODEL_ORIGIN
 from coord.recipes.config.reading.own_sources import OwnSources
 
@@ -44,7 +45,8 @@ class RandomDefaults:
 
         # Validators and other factories may derive values from these fields.
         with suppress(ConfigInvalid):
-            instance = rebuild(first_values)
+            if harmless := _harmless_to_pass(instance, first_values, rebuild):
+                instance = rebuild(harmless)
 
         # A default is neither converted nor refused, and does not count as set.
         for path, value in first_values.items():
@@ -74,6 +76,27 @@ class RandomDefaults:
         with suppress(Exception):  # a factory may raise anything
             return bool(factory() != factory())
         return False
+
+
+def _harmless_to_pass(
+    instance: Any, values: Mapping[str, Any], rebuild: Callable[[Mapping[str, Any]], Any]
+) -> dict[str, Any]:
+    """Return those of the values that can be passed to the model without changing the rest of their sections.
+
+    A validator or a factory may supply a section only while none of its fields is passed. To find out, the instance is
+    built again with its own values.
+    """
+    nested = {path: getattr(*_owner_of(instance, path)) for path in values if "/" in path}
+    control = rebuild(nested) if nested else instance
+
+    def is_intact(section: str) -> bool:
+        original = value_at(instance, section)
+        rebuilt = value_at(control, section)
+        fields = as_record(rebuilt) or {}
+        given = given_fields(original).items()
+        return type(rebuilt) is type(original) and all((fields.get(name) == value) is True for name, value in given)
+
+    return {path: value for path, value in values.items() if all(map(is_intact, parent_paths(path)))}
 
 
 def _factories(record: Record) -> Iterator[tuple[str, Callable[[], Any]]]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model, model_validator
 from pydantic_settings import BaseSettings
 
 import coord
@@ -69,6 +69,49 @@ def test_a_random_default_is_drawn_once(change):
         assert (now.key, now.signer.key) == (first.key, first.signer.key)
         assert now.derived == first.key.get_secret_value() + now.level
         assert "key" not in now.model_fields_set
+
+
+class Session(Db, frozen=True):
+    key: str = Field(default_factory=secrets.token_hex)
+    cookie: str = Field(default_factory=lambda data: f"id={data['key']}")
+
+
+class FromOtherFields(BaseModel):
+    level: str = "info"
+    domain: str = "primary"
+    session: Session = Field(default_factory=lambda data: Session(host=data["domain"]))
+
+
+class FromValidator(BaseModel):
+    level: str = "info"
+    session: Session | None = None
+
+    @model_validator(mode="after")
+    def _supply(self):
+        self.session = self.session or Session(host="primary")
+        return self
+
+
+class Converted(BaseModel):
+    level: str = "info"
+    session: Session = Field(default_factory=lambda: Session(host="primary", timeout=5))
+
+
+@pytest.mark.parametrize("model", [FromOtherFields, FromValidator, Converted])
+def test_keeping_a_random_default_leaves_its_section_alone(model):
+    with coord.config("/app/", model) as config:
+        first = config.current.session
+        session = config.update({"level": "debug"}).new.session
+
+        assert (session.host, session.timeout, session.key) == ("primary", 5000, first.key)
+
+
+def test_a_value_in_a_section_is_derived_from_the_kept_default():
+    model = create_model("Model", level=(str, ""), session=(Session, Field(default_factory=lambda: Session(port=1))))
+
+    with coord.config("/app/", model) as config:
+        first = config.current.session
+        assert config.update({"level": "debug"}).new.session.cookie == f"id={first.key}"
 
 
 def test_a_random_default_returns_once_its_stored_value_is_removed():
