@@ -26,6 +26,7 @@ class Loader(yaml.SafeLoader):
     def compose_node(self, parent: Any, index: Any) -> Any:
         """Read a key or a value, and count the values that it stands for."""
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]  # the stubs have no types for it
+        mark = event.start_mark
         is_alias = isinstance(event, yaml.AliasEvent)
         before = self._values
         node: Any = super().compose_node(parent, index)
@@ -35,7 +36,7 @@ class Loader(yaml.SafeLoader):
         elif node in self._values_in:
             self._values += self._values_in[node]
         else:
-            raise yaml.MarkedYAMLError(problem="a section or a list contains itself", problem_mark=event.start_mark)
+            raise yaml.MarkedYAMLError(problem="a section or a list contains itself", problem_mark=mark)
 
         if index is not None:  # neither a key nor the whole document
             self._values += 1
