@@ -7,15 +7,19 @@ whole schema of each release would instead declare the former name of a password
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 from coord._backend.backend import Backend
+from coord._core import fork
 from coord._core.config_schemas import LASTING_SECRETS, only_secrets
+from coord.errors import RequestError
 from coord.ops import Get
 from coord.recipes._base.records import encode_json
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes.config.json_schema import JsonSchema
+from coord.recipes.config.json_schema import JsonSchema, declares_secrets, json_schema_of
 from coord.recipes.config.keys import schema_key
+from coord.recipes.config.model.nodes import Record
 from coord.recipes.config.published import parse_schema, schema_detail, schema_digest
 
 LAST: Final = "last"
@@ -27,26 +31,45 @@ async def store_lasting_schemas(backend: Backend, prefix: bytes, schema: JsonSch
     Raises:
         RequestRefused: If the server refuses a request.
     """
-    documents = {}
-    if secret_fields := only_secrets(schema):
-        documents[LASTING_SECRETS + schema_digest(encode_json(secret_fields))] = secret_fields
-    documents[LAST] = schema
 
     async def store() -> None:
         retrier = Retrier(backend, None)
-        for name, document in documents.items():
-            key = schema_key(prefix, name)
-            stored = (await retrier.read(Get(key))).first
-            if stored is None or _replaces(document, parse_schema(stored)):
-                await retrier.swap(key, stored, encode_json(document))  # if it fails, a later process has written it
+        await _store_secret_fields(retrier, prefix, schema)
+        await _store(retrier, schema_key(prefix, LAST), schema)
 
     await retry_forever(backend, "publishing the schema", store)
+
+
+async def mark_secrets(retrier: Retrier, prefix: bytes, model: Any, fields: Record) -> None:
+    """Store the secret fields of a model now, because a short job ends before its background tasks have done so.
+
+    A failure is left to those tasks. Reading a configuration needs no other permission, and no successful write.
+    """
+    with fork.blocked():  # this may import pydantic
+        if not declares_secrets(model, fields):
+            return
+        schema = json_schema_of(model, fields)
+
+    with suppress(RequestError):
+        await _store_secret_fields(retrier, prefix, schema)
 
 
 async def read_last_schema(retrier: Retrier, prefix: bytes) -> Any:
     """Read the schema of the process that started last, even if it has ended. Return None if there is none."""
     item = (await retrier.read(Get(schema_key(prefix, LAST)))).first
     return None if item is None else parse_schema(item)
+
+
+async def _store_secret_fields(retrier: Retrier, prefix: bytes, schema: JsonSchema) -> None:
+    if secret_fields := only_secrets(schema):
+        name = LASTING_SECRETS + schema_digest(encode_json(secret_fields))
+        await _store(retrier, schema_key(prefix, name), secret_fields)
+
+
+async def _store(retrier: Retrier, key: bytes, schema: JsonSchema) -> None:
+    stored = (await retrier.read(Get(key))).first
+    if stored is None or _replaces(schema, parse_schema(stored)):
+        await retrier.swap(key, stored, encode_json(schema))  # if it fails, a later process has written it
 
 
 def _replaces(schema: JsonSchema, stored: Any) -> bool:

@@ -7,9 +7,10 @@ import json
 from functools import partial
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, SecretStr, create_model
 
 import coord
+from coord.recipes.config.reports import Reporter
 from tests.support.cli import run_cli
 from tests.support.configs import run_once
 from tests.support.waiting import PATIENCE
@@ -108,3 +109,24 @@ def test_a_listing_is_refused_while_no_process_has_published_its_schema(client, 
     refused = command("get", "/shop/")
     assert (refused.code, refused.out) == (1, "")
     assert "has not yet published" in refused.err
+
+
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        {"model": Settings},
+        {"model": create_model("Job", token=(list[Database], []))},
+        {"defaults": {"token": SecretStr("")}},
+    ],
+)
+def test_the_secrets_are_marked_as_soon_as_the_configuration_is_open(client, command, monkeypatch, declaration):
+    async def never_runs(reporter, backend):
+        """A short job ends before this task has started."""
+
+    monkeypatch.setattr(Reporter, "publish_schema", never_runs)
+    monkeypatch.setattr(Reporter, "report", never_runs)
+    with client.config("/job/", **declaration):
+        pass
+
+    client.put("/job/token", "hunter2")
+    assert command("get", "/job/").out == "token (secret)\n"
