@@ -15,7 +15,7 @@ from typing import Any
 from coord.errors import ConfigInvalid
 from coord.recipes.config.model.nodes import Node, Record, find_field
 from coord.recipes.config.model.paths import enclosing_paths
-from coord.recipes.config.model.type_info import declaration_of
+from coord.recipes.config.model.type_info import declaration_of, declared_default
 from coord.recipes.config.model.values import as_record, given_fields
 from coord.recipes.config.reading.flattening import flatten, with_names
 from coord.recipes.config.reading.own_sources import OwnSources
@@ -107,8 +107,8 @@ def _overridden_fields(instance: Any, record: Record) -> dict[str, Any]:
 
 
 def _is_class_default(node: Node, name: str, value: Any) -> bool:
-    declaration = declaration_of(node.kind, name) if isinstance(node, Record) else None
-    return declaration is not None and (declaration.default == value) is True  # arrays compare element by element
+    # Arrays compare element by element.
+    return isinstance(node, Record) and (declared_default(node.kind, name) == value) is True
 
 
 def _is_nested_model(node: Node | None) -> bool:

@@ -46,6 +46,22 @@ def test_a_nested_model_keeps_the_rest_of_its_default(model, stored, port):
     assert (db.host, db.port, db.timeout) == ("primary", port, 5000)
 
 
+@dataclass(frozen=True)
+class Broker:
+    host: str = "localhost"
+    port: int = 5672
+    queues: list[str] = field(default_factory=list)
+
+
+def test_a_default_that_repeats_a_factory_of_its_class_is_not_unclear(monkeypatch):
+    class Settings(BaseSettings, env_prefix="CLEAR_", env_nested_delimiter="__"):
+        broker: Broker = Broker()
+
+    monkeypatch.setenv("CLEAR_BROKER__HOST", "primary")
+
+    assert coord.config("/app/", Settings).update({"broker/port": 1}).new.broker == Broker("primary", 1)
+
+
 @dataclass
 class Signer:
     key: bytes = field(default_factory=secrets.token_bytes)
