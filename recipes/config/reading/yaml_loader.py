@@ -50,7 +50,7 @@ class Loader(yaml.SafeLoader):
 
         first_values: dict[tuple[str, str], yaml.Node] = {}
         for key, value in node.value:
-            if not isinstance(key, yaml.ScalarNode) or key.value == "<<":
+            if not isinstance(key, yaml.ScalarNode):
                 continue
 
             first = first_values.setdefault((key.tag, key.value), value)

@@ -76,11 +76,17 @@ def test_a_repeated_key_is_refused(read, suffix, text):
     assert "hunter2" not in str(caught.value)
 
 
+def test_a_repeated_merge_key_is_refused(read):
+    """Recent versions of PyYAML drop the entries of the first."""
+    with pytest.raises(ConfigInvalid, match="the key << is repeated"):
+        read("yaml", "db: {<<: {host: primary}, <<: {pool: 5}}")
+
+
 @pytest.mark.parametrize(
     ("suffix", "text"),
     [
         ("yaml", "db: {pool: 5}\ndb: {pool: 5}"),
-        ("yaml", "db: {<<: {pool: 1}, <<: {pool: 2}, pool: 5}"),
+        ("yaml", "db: {<<: [{pool: 1}, {pool: 2}], pool: 5}"),
         ("json", '{"db": {"pool": 5}, "db": {"pool": 5}}'),
         ("json", '{"db": {"//": "first", "pool": 5, "//": "second"}}'),
     ],
