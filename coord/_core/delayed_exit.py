@@ -9,6 +9,9 @@ running, the shutdown therefore has these steps:
    it went on, step 3 would interrupt the cleanup around the block, or the program would end with another status.
 3. The exit is raised, and `asyncio.run` cancels all tasks. Those at the end of a block continue with that cancellation.
 
+If the program's main coroutine returns during step 2, `asyncio.run` cancels all tasks by itself. The exit would then
+interrupt their cleanups, so it is raised after them.
+
 A *scope* is code that step 2 may wait for: the task of a worker, a leader or a periodic job, or the body of a worker's
 block, together with the tasks that it starts. Such code never waits for the exit, because that would be a deadlock.
 """
@@ -49,6 +52,8 @@ class DelayedExit:
         self.loop = asyncio.get_running_loop()
         self._pending: set[asyncio.Future[Any]] = set()
         self._settled = self.loop.create_future()  # not a task, so the exit does not cancel it
+        self._cancelled_tasks: asyncio.Future[set[asyncio.Task[Any]]] = self.loop.create_future()
+        self._last_task = _LastTask(self)
 
     def wait_for(self, end: asyncio.Future[Any], seconds: float) -> None:
         """Delay the exit until a scope has ended, but for no longer than `seconds`."""
@@ -73,9 +78,41 @@ class DelayedExit:
 
         self._pending.remove(end)
         if not self._pending:
-            # The timer starts only when the loop runs again, which is after `asyncio.run` has cancelled all tasks.
-            self.loop.call_soon(self.loop.call_later, _SETTLE_SECONDS, self._settled.set_result, None)
+            self._settle_soon()
             raise_exit()
+
+    def _settle_soon(self) -> None:
+        # The timer starts only when the loop runs again, which is after `asyncio.run` has cancelled all tasks.
+        self.loop.call_soon(self.loop.call_later, _SETTLE_SECONDS, self._settled.set_result, None)
+
+    def _give_way(self) -> None:
+        """End step 2 without the exit, because `asyncio.run` is already cancelling all tasks."""
+        self._pending.clear()
+        self._settle_soon()
+        self._cancelled_tasks.set_result(asyncio.all_tasks(self.loop) - {self._last_task})
+
+    async def _exit_after_cleanups(self) -> None:
+        """Wait for `_give_way`, and exit once the tasks and generators have cleaned up."""
+        if tasks := await self._cancelled_tasks:
+            await asyncio.wait(tasks)
+        await self.loop.shutdown_asyncgens()  # the exit makes `asyncio.run` skip this
+        self.loop.call_soon(raise_exit)
+
+
+class _LastTask(asyncio.Task[None]):
+    """Notices the cleanup of `asyncio.run` during step 2, and keeps that from ending without the exit."""
+
+    def __init__(self, delayed: DelayedExit) -> None:
+        super().__init__(delayed._exit_after_cleanups(), name="coord-exit")
+        self._delayed = delayed
+
+    def cancel(self, msg: object = None) -> bool:
+        # Unlike a coroutine that cancels all tasks, `asyncio.run` does so while the loop is stopped.
+        if self.done() or self.get_loop().is_running() or not self._delayed._pending:
+            return super().cancel(msg)
+
+        self._delayed._give_way()
+        return True
 
 
 class Participant(Protocol):

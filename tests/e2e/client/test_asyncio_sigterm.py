@@ -239,6 +239,40 @@ async def stubborn_body():
             await terminate(sending)
         finally:
             await asyncio.sleep(600)
+
+async def clean_up_after(handle):
+    try:
+        await asyncio.sleep(600)
+    finally:
+        while handle.running:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)
+        print("task")
+
+async def generate():
+    async with cleanup("generator"):
+        yield
+
+kept = []
+
+async def returning(pause):
+    handle = await start()
+    kept.extend([asyncio.create_task(clean_up_after(handle)), generate()])
+    await anext(kept[-1])
+    await sending.wait()
+    signal.raise_signal(signal.SIGTERM)
+    if pause:
+        await asyncio.sleep(0.1)
+
+async def cancelling_all():
+    async with cleanup("around"), await start():
+        try:
+            await terminate(sending)
+        finally:
+            others = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others)
 """
 
 
@@ -276,3 +310,13 @@ def test_the_exit_waits_for_jobs_and_cleanups_within_their_limits(
 
 def test_the_exit_does_not_hide_an_error_from_the_block(run: Run) -> None:
     assert {"sent", "LookupError: the cleanup has failed"} <= set(run(WORKERS, "failing_body"))
+
+
+@pytest.mark.parametrize("pause", ["", "yes"])
+def test_the_exit_follows_the_cleanups_if_main_returns_during_the_grace_period(run: Run, pause: str) -> None:
+    """Without a pause, this is how uvicorn ends: it raises the signal again, and returns."""
+    assert run(WORKERS, "returning", pause) == ["task", "generator"]
+
+
+def test_a_program_may_cancel_all_tasks_itself_during_the_grace_period(run: Run) -> None:
+    assert run(WORKERS, "cancelling_all") == ["around"]
