@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import coord
+from coord.server.storage import bbolt
 from tests.support.cli import run_cli
 
 
@@ -69,3 +70,13 @@ def test_a_backup_without_changes_since_its_restore_is_kept_too(tmp_path: Path, 
     write_and_save(capsys, tmp_path / "restored", 0)
 
     assert "backup.db.before-" in write_and_save(capsys, tmp_path / "emptied", 5)
+
+
+def test_a_damaged_revision_in_the_old_file_does_not_stop_the_backups(tmp_path: Path, capsys) -> None:
+    """The intact revisions still show that the file is newer than the server's data."""
+    intact = (100).to_bytes(8) + b"_" + bytes(8)
+    buckets = [(b"key", [(b"\0", b""), (intact, b"")]), (b"meta", [(b"finishedCompactRev", b"\0")])]
+    tree = b"".join(bbolt.tree_pages(buckets))
+    (tmp_path / "backup.db").write_bytes(bbolt.first_pages(len(tree)) + tree)
+
+    assert "has revision 100," in write_and_save(capsys, tmp_path / "data", 1)
