@@ -98,6 +98,19 @@ def test_the_guide_on_a_full_quota(fresh_server, capsys):
         client.put("large", bytes(300_000))
 
 
+def test_saving_a_server_that_lacks_the_user_does_not_advise_stale(fresh_server, capsys, tmp_path):
+    """That server may have lost its data. It has a quorum, and --stale would only save an empty snapshot."""
+    save = ("--endpoints", fresh_server().endpoint, "--command-timeout=1s", "snapshot", "save", f"{tmp_path}/backup.db")
+    errors = []
+
+    def names_the_cause() -> bool:  # on a busy machine, the command may time out before the server's response
+        errors.append(run_cli(capsys, "--user=root:secret", *save).err)
+        return "does not know this user" in errors[-1]
+
+    until(names_the_cause, "the command has heard from the server")
+    assert "--stale" not in errors[-1]
+
+
 def test_member_update(fresh_server, capsys):
     url = fresh_server().endpoint
     with coord.connect(url, timeout=30) as client:
