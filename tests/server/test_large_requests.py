@@ -161,6 +161,18 @@ async def test_a_write_that_keeps_values_has_an_entry_of_their_size(server: Serv
     assert (stored.version, len(stored.value)) == (4, MIB)
 
 
+async def test_a_large_request_is_not_padded_beyond_the_limit(server: Server) -> None:
+    """With a high limit, the other members would reject an entry of twice that size."""
+    request = keeping(await fill(server, count=1, size=MIB))
+    request.success.add(request_put={"key": b"new", "value": bytes(MIB)})
+    replica = server.member.replica
+
+    with patch.object(replica, "_enqueue", wraps=replica._enqueue) as entries:
+        await call(server, methods.KV_TXN, request)
+
+    assert [round(len(entry.args[2]) / MIB, 2) for entry in entries.call_args_list] == [1.5]
+
+
 async def test_a_transaction_may_keep_16_mib(server: Server) -> None:
     keys = await fill(server, count=17, size=MIB - 100)
     assert (await call(server, methods.KV_TXN, keeping(keys[:16]))).succeeded
