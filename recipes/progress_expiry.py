@@ -5,7 +5,7 @@ index below ``coord/progressed/``. An *entry* has a time in its key and the key 
 hour after that time.
 
 A job is deleted as a whole, once none of its parts has run for an hour. While a job goes on, a due entry is postponed,
-each time to twice the age of its part. So that a name which is used for ever does not grow without limit, an attempt
+each time to twice the age of its part. So that a name which is used forever does not grow without limit, an attempt
 that another has replaced is deleted instead, and so is any part after a week.
 
 A crash writes nothing that would show when it happened. A job with a crashed part therefore gets an *idle entry* when

@@ -112,7 +112,7 @@ def test_the_first_part_of_the_next_night_deletes_a_large_job(site):
 
 
 @pytest.mark.parametrize(("part", "limit"), [("same", 3), (None, 7 * 24 * 2 + 4)])
-def test_a_name_that_is_used_for_ever_does_not_grow(site, part, limit):
+def test_a_name_that_is_used_forever_does_not_grow(site, part, limit):
     """It runs twice an hour. A named part replaces its earlier attempts, and an unnamed one is kept for a week."""
     for _ in range(9 * 24 * 2):
         site.now += 1800

@@ -361,7 +361,7 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], api: Api) -> None:
             api.run(client.session(ttl=7, timeout=None))  # a prerequisite for locks and registrations
         assert api.run(client.get("k0")) is not None
 
-        # A program that retries after `OutcomeUnknown` would do so for ever.
+        # A program that retries after `OutcomeUnknown` would do so forever.
         for write in recipes:
             with pytest.raises(SpaceExceeded):
                 api.run(write())
