@@ -111,6 +111,15 @@ def test_saving_a_server_that_lacks_the_user_does_not_advise_stale(fresh_server,
     assert "--stale" not in errors[-1]
 
 
+def test_doctor_does_not_blame_the_quorum_if_the_server_lacks_the_user(fresh_server):
+    with coord.connect(fresh_server().endpoint, user="root", password="secret") as client:
+
+        def checks_that_name_the_cause() -> list[str]:  # as above
+            return [finding.check for finding in client.doctor(timeout=1) if "not know this user" in finding.message]
+
+        assert until(checks_that_name_the_cause, "doctor has heard from the server") == ["authentication"]
+
+
 def test_member_update(fresh_server, capsys):
     url = fresh_server().endpoint
     with coord.connect(url, timeout=30) as client:
