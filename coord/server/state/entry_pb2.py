@@ -3,40 +3,39 @@
 # source: coord/server/state/entry.proto
 # Protobuf Python Version: 4.25.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n\x1e\x63oord/server/state/entry.proto\x12\x0b\x63oord.entry\x1a\x15\x63oord/_wire/rpc.proto"\xc5\x0c\n\x08\x45nvelope\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x12\n\nrequest_id\x18\x02 \x01(\x04\x12\x11\n\tmember_id\x18\x03 \x01(\x04\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x15\n\rauth_revision\x18\x05 \x01(\x04\x12\x14\n\x0conly_in_term\x18\x06 \x01(\x04\x12\x0c\n\x04time\x18\x08 \x01(\x01\x12-\n\x03put\x18\x10 \x01(\x0b\x32\x1e.coord.etcdserverpb.PutRequestH\x00\x12>\n\x0c\x64\x65lete_range\x18\x11 \x01(\x0b\x32&.coord.etcdserverpb.DeleteRangeRequestH\x00\x12-\n\x03txn\x18\x12 \x01(\x0b\x32\x1e.coord.etcdserverpb.TxnRequestH\x00\x12;\n\ncompaction\x18\x13 \x01(\x0b\x32%.coord.etcdserverpb.CompactionRequestH\x00\x12<\n\x0blease_grant\x18\x14 \x01(\x0b\x32%.coord.etcdserverpb.LeaseGrantRequestH\x00\x12>\n\x0clease_revoke\x18\x15 \x01(\x0b\x32&.coord.etcdserverpb.LeaseRevokeRequestH\x00\x12\x46\n\x10lease_checkpoint\x18\x16 \x01(\x0b\x32*.coord.etcdserverpb.LeaseCheckpointRequestH\x00\x12\x31\n\x05\x61larm\x18\x17 \x01(\x0b\x32 .coord.etcdserverpb.AlarmRequestH\x00\x12:\n\x11member_attributes\x18\x18 \x01(\x0b\x32\x1d.coord.entry.MemberAttributesH\x00\x12:\n\x11membership_change\x18\x19 \x01(\x0b\x32\x1d.coord.entry.MembershipChangeH\x00\x12$\n\x02v2\x18\x1a \x01(\x0b\x32\x16.coord.entry.V2CommandH\x00\x12<\n\x0b\x61uth_enable\x18( \x01(\x0b\x32%.coord.etcdserverpb.AuthEnableRequestH\x00\x12>\n\x0c\x61uth_disable\x18) \x01(\x0b\x32&.coord.etcdserverpb.AuthDisableRequestH\x00\x12#\n\x05login\x18* \x01(\x0b\x32\x12.coord.entry.LoginH\x00\x12:\n\x08user_add\x18+ \x01(\x0b\x32&.coord.etcdserverpb.AuthUserAddRequestH\x00\x12@\n\x0buser_delete\x18, \x01(\x0b\x32).coord.etcdserverpb.AuthUserDeleteRequestH\x00\x12Q\n\x14user_change_password\x18- \x01(\x0b\x32\x31.coord.etcdserverpb.AuthUserChangePasswordRequestH\x00\x12G\n\x0fuser_grant_role\x18. \x01(\x0b\x32,.coord.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12I\n\x10user_revoke_role\x18/ \x01(\x0b\x32-.coord.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12:\n\x08role_add\x18\x30 \x01(\x0b\x32&.coord.etcdserverpb.AuthRoleAddRequestH\x00\x12@\n\x0brole_delete\x18\x31 \x01(\x0b\x32).coord.etcdserverpb.AuthRoleDeleteRequestH\x00\x12S\n\x15role_grant_permission\x18\x32 \x01(\x0b\x32\x32.coord.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12U\n\x16role_revoke_permission\x18\x33 \x01(\x0b\x32\x33.coord.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x42\x06\n\x04\x62odyJ\x04\x08\x07\x10\x08J\x06\x08\xff\x0f\x10\x80\x10"$\n\x05Login\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\t"H\n\x10MemberAttributes\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t"\xcf\x01\n\x10MembershipChange\x12\x30\n\x04kind\x18\x01 \x01(\x0e\x32".coord.entry.MembershipChange.Kind\x12*\n\x06member\x18\x02 \x01(\x0b\x32\x1a.coord.etcdserverpb.Member\x12\x10\n\x08replaced\x18\x03 \x01(\x04"K\n\x04Kind\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\n\n\x06UPDATE\x10\x02\x12\x0b\n\x07PROMOTE\x10\x03\x12\x08\n\x04JOIN\x10\x04\x12\x0b\n\x07REPLACE\x10\x05"\xc4\x01\n\tV2Command\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\x12\x0b\n\x03\x64ir\x18\x05 \x01(\x08\x12\x12\n\nexpiration\x18\x06 \x01(\x03\x12\x12\n\nprev_value\x18\x07 \x01(\t\x12\x12\n\nprev_index\x18\x08 \x01(\x04\x12\x11\n\trecursive\x18\t \x01(\x08\x12\x0f\n\x07refresh\x18\n \x01(\x08\x12\x10\n\x08in_order\x18\x0b \x01(\x08"\x83\x01\n\x06V2Node\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x12\n\x05value\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x0b\n\x03\x64ir\x18\x03 \x01(\x08\x12\x12\n\nexpiration\x18\x04 \x01(\x03\x12\x16\n\x0emodified_index\x18\x05 \x01(\x04\x12\x15\n\rcreated_index\x18\x06 \x01(\x04\x42\x08\n\x06_value"\x83\x01\n\x07V2Event\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12!\n\x04node\x18\x03 \x01(\x0b\x32\x13.coord.entry.V2Node\x12&\n\tprev_node\x18\x04 \x01(\x0b\x32\x13.coord.entry.V2Node\x12\x0f\n\x07refresh\x18\x05 \x01(\x08\x62\x06proto3'
-)
+from coord._wire import rpc_pb2 as coord_dot___wire_dot_rpc__pb2
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oord/server/state/entry.proto\x12\x0b\x63oord.entry\x1a\x15\x63oord/_wire/rpc.proto\"\xc5\x0c\n\x08\x45nvelope\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x12\n\nrequest_id\x18\x02 \x01(\x04\x12\x11\n\tmember_id\x18\x03 \x01(\x04\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x15\n\rauth_revision\x18\x05 \x01(\x04\x12\x14\n\x0conly_in_term\x18\x06 \x01(\x04\x12\x0c\n\x04time\x18\x08 \x01(\x01\x12-\n\x03put\x18\x10 \x01(\x0b\x32\x1e.coord.etcdserverpb.PutRequestH\x00\x12>\n\x0c\x64\x65lete_range\x18\x11 \x01(\x0b\x32&.coord.etcdserverpb.DeleteRangeRequestH\x00\x12-\n\x03txn\x18\x12 \x01(\x0b\x32\x1e.coord.etcdserverpb.TxnRequestH\x00\x12;\n\ncompaction\x18\x13 \x01(\x0b\x32%.coord.etcdserverpb.CompactionRequestH\x00\x12<\n\x0blease_grant\x18\x14 \x01(\x0b\x32%.coord.etcdserverpb.LeaseGrantRequestH\x00\x12>\n\x0clease_revoke\x18\x15 \x01(\x0b\x32&.coord.etcdserverpb.LeaseRevokeRequestH\x00\x12\x46\n\x10lease_checkpoint\x18\x16 \x01(\x0b\x32*.coord.etcdserverpb.LeaseCheckpointRequestH\x00\x12\x31\n\x05\x61larm\x18\x17 \x01(\x0b\x32 .coord.etcdserverpb.AlarmRequestH\x00\x12:\n\x11member_attributes\x18\x18 \x01(\x0b\x32\x1d.coord.entry.MemberAttributesH\x00\x12:\n\x11membership_change\x18\x19 \x01(\x0b\x32\x1d.coord.entry.MembershipChangeH\x00\x12$\n\x02v2\x18\x1a \x01(\x0b\x32\x16.coord.entry.V2CommandH\x00\x12<\n\x0b\x61uth_enable\x18( \x01(\x0b\x32%.coord.etcdserverpb.AuthEnableRequestH\x00\x12>\n\x0c\x61uth_disable\x18) \x01(\x0b\x32&.coord.etcdserverpb.AuthDisableRequestH\x00\x12#\n\x05login\x18* \x01(\x0b\x32\x12.coord.entry.LoginH\x00\x12:\n\x08user_add\x18+ \x01(\x0b\x32&.coord.etcdserverpb.AuthUserAddRequestH\x00\x12@\n\x0buser_delete\x18, \x01(\x0b\x32).coord.etcdserverpb.AuthUserDeleteRequestH\x00\x12Q\n\x14user_change_password\x18- \x01(\x0b\x32\x31.coord.etcdserverpb.AuthUserChangePasswordRequestH\x00\x12G\n\x0fuser_grant_role\x18. \x01(\x0b\x32,.coord.etcdserverpb.AuthUserGrantRoleRequestH\x00\x12I\n\x10user_revoke_role\x18/ \x01(\x0b\x32-.coord.etcdserverpb.AuthUserRevokeRoleRequestH\x00\x12:\n\x08role_add\x18\x30 \x01(\x0b\x32&.coord.etcdserverpb.AuthRoleAddRequestH\x00\x12@\n\x0brole_delete\x18\x31 \x01(\x0b\x32).coord.etcdserverpb.AuthRoleDeleteRequestH\x00\x12S\n\x15role_grant_permission\x18\x32 \x01(\x0b\x32\x32.coord.etcdserverpb.AuthRoleGrantPermissionRequestH\x00\x12U\n\x16role_revoke_permission\x18\x33 \x01(\x0b\x32\x33.coord.etcdserverpb.AuthRoleRevokePermissionRequestH\x00\x42\x06\n\x04\x62odyJ\x04\x08\x07\x10\x08J\x06\x08\xff\x0f\x10\x80\x10\"$\n\x05Login\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\t\"H\n\x10MemberAttributes\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\"\xcf\x01\n\x10MembershipChange\x12\x30\n\x04kind\x18\x01 \x01(\x0e\x32\".coord.entry.MembershipChange.Kind\x12*\n\x06member\x18\x02 \x01(\x0b\x32\x1a.coord.etcdserverpb.Member\x12\x10\n\x08replaced\x18\x03 \x01(\x04\"K\n\x04Kind\x12\x07\n\x03\x41\x44\x44\x10\x00\x12\n\n\x06REMOVE\x10\x01\x12\n\n\x06UPDATE\x10\x02\x12\x0b\n\x07PROMOTE\x10\x03\x12\x08\n\x04JOIN\x10\x04\x12\x0b\n\x07REPLACE\x10\x05\"\xc4\x01\n\tV2Command\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12\x0b\n\x03key\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\x12\x0b\n\x03\x64ir\x18\x05 \x01(\x08\x12\x12\n\nexpiration\x18\x06 \x01(\x03\x12\x12\n\nprev_value\x18\x07 \x01(\t\x12\x12\n\nprev_index\x18\x08 \x01(\x04\x12\x11\n\trecursive\x18\t \x01(\x08\x12\x0f\n\x07refresh\x18\n \x01(\x08\x12\x10\n\x08in_order\x18\x0b \x01(\x08\"\x83\x01\n\x06V2Node\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x12\n\x05value\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x0b\n\x03\x64ir\x18\x03 \x01(\x08\x12\x12\n\nexpiration\x18\x04 \x01(\x03\x12\x16\n\x0emodified_index\x18\x05 \x01(\x04\x12\x15\n\rcreated_index\x18\x06 \x01(\x04\x42\x08\n\x06_value\"\x83\x01\n\x07V2Event\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12!\n\x04node\x18\x03 \x01(\x0b\x32\x13.coord.entry.V2Node\x12&\n\tprev_node\x18\x04 \x01(\x0b\x32\x13.coord.entry.V2Node\x12\x0f\n\x07refresh\x18\x05 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, "coord.server.state.entry_pb2", _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coord.server.state.entry_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
-    DESCRIPTOR._options = None
-    _globals["_ENVELOPE"]._serialized_start = 71
-    _globals["_ENVELOPE"]._serialized_end = 1676
-    _globals["_LOGIN"]._serialized_start = 1678
-    _globals["_LOGIN"]._serialized_end = 1714
-    _globals["_MEMBERATTRIBUTES"]._serialized_start = 1716
-    _globals["_MEMBERATTRIBUTES"]._serialized_end = 1788
-    _globals["_MEMBERSHIPCHANGE"]._serialized_start = 1791
-    _globals["_MEMBERSHIPCHANGE"]._serialized_end = 1998
-    _globals["_MEMBERSHIPCHANGE_KIND"]._serialized_start = 1923
-    _globals["_MEMBERSHIPCHANGE_KIND"]._serialized_end = 1998
-    _globals["_V2COMMAND"]._serialized_start = 2001
-    _globals["_V2COMMAND"]._serialized_end = 2197
-    _globals["_V2NODE"]._serialized_start = 2200
-    _globals["_V2NODE"]._serialized_end = 2331
-    _globals["_V2EVENT"]._serialized_start = 2334
-    _globals["_V2EVENT"]._serialized_end = 2465
+  DESCRIPTOR._options = None
+  _globals['_ENVELOPE']._serialized_start=71
+  _globals['_ENVELOPE']._serialized_end=1676
+  _globals['_LOGIN']._serialized_start=1678
+  _globals['_LOGIN']._serialized_end=1714
+  _globals['_MEMBERATTRIBUTES']._serialized_start=1716
+  _globals['_MEMBERATTRIBUTES']._serialized_end=1788
+  _globals['_MEMBERSHIPCHANGE']._serialized_start=1791
+  _globals['_MEMBERSHIPCHANGE']._serialized_end=1998
+  _globals['_MEMBERSHIPCHANGE_KIND']._serialized_start=1923
+  _globals['_MEMBERSHIPCHANGE_KIND']._serialized_end=1998
+  _globals['_V2COMMAND']._serialized_start=2001
+  _globals['_V2COMMAND']._serialized_end=2197
+  _globals['_V2NODE']._serialized_start=2200
+  _globals['_V2NODE']._serialized_end=2331
+  _globals['_V2EVENT']._serialized_start=2334
+  _globals['_V2EVENT']._serialized_end=2465
 # @@protoc_insertion_point(module_scope)
