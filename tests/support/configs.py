@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import coord
+from coord._core.config_schemas import SCHEMAS
 from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.keys import schema_key
 from coord.recipes.config.lasting_schemas import LAST
@@ -26,6 +27,15 @@ def running(client: coord.Client, model: Any, **options: Any) -> Iterator[coord.
     with client.config("/app/", model, **options) as config:
         until(lambda: is_last() and config.status().processes and not config.check({}), "the schema is published")
         yield config
+
+
+def wait_for_schemas(client: coord.Client, count: int = 1) -> None:
+    """Wait until open configurations have published this many schemas. Those without a lease may come earlier."""
+
+    def published() -> int:
+        return sum(bool(item.lease) for item in client.range(SCHEMAS, prefix=True).items)
+
+    until(lambda: published() >= count, "the schemas are published")
 
 
 def run_once(client: coord.Client, model: Any) -> None:

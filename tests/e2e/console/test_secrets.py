@@ -23,11 +23,9 @@ from pydantic import (
 from typing_extensions import TypeAliasType, TypedDict
 
 import coord
-from coord._core.config_schemas import SCHEMAS
 from tests.e2e.console.pages import loaded, mounted
 from tests.support.cli import run_cli
-from tests.support.configs import run_once
-from tests.support.waiting import until
+from tests.support.configs import run_once, wait_for_schemas
 
 pytestmark = pytest.mark.process
 
@@ -112,7 +110,7 @@ def test_no_response_contains_a_secret(store, secret):
         pages += [f"keys?key=/app/{path}", f"actions/edit-field?name=/app/&field={path}"]
 
     with store.config("/app/", create_model("Settings", **fields)):
-        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+        wait_for_schemas(store)
 
         with mounted(store) as browser:
             assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
@@ -181,7 +179,7 @@ def test_without_a_model_the_defaults_say_whether_there_are_secrets(store, defau
     store.config("/app/").update({"tokens": ["hunter2"], "unknown": "swordfish"})
 
     with store.config("/app/", defaults={"tokens": [default]}):
-        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+        wait_for_schemas(store)
 
         with mounted(store) as browser:
             page = loaded(browser, "config?name=/app/")
@@ -209,7 +207,7 @@ def test_only_declared_fields_are_shown_even_if_a_process_accepts_any_key(store)
     store.config("/app/").update_stored(texts)
 
     with store.config("/app/", Application), store.config("/app/"):
-        until(lambda: store.range(SCHEMAS, prefix=True).count == 2, "both schemas are published")
+        wait_for_schemas(store, 2)
 
         with mounted(store) as browser:
             page = loaded(browser, "config?name=/app/")
@@ -227,7 +225,7 @@ def test_the_entries_of_an_ordered_map_are_shown_unless_they_are_secrets(store):
     store.config("/app/").update_stored(texts)
 
     with store.config("/app/", Routing):
-        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+        wait_for_schemas(store)
 
         with mounted(store) as browser:
             page = loaded(browser, "config?name=/app/")
@@ -240,7 +238,7 @@ def test_the_history_of_an_enclosing_prefix_is_hidden(store):
     [entry] = store.range("coord/config/", prefix=True).items
 
     with store.config("/apps/shop/", Lenient):
-        until(lambda: store.range(SCHEMAS, prefix=True).items, "the schema is published")
+        wait_for_schemas(store)
 
         with mounted(store) as browser:
             assert "hunter2" not in loaded(browser, f"keys?key={quote(entry.name)}")

@@ -19,6 +19,7 @@ from coord._core.config_schemas import SCHEMAS, SchemaIndex
 from coord.console.masking import MASK, Values, address
 from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import PAGES, add_dead_job
+from tests.support.configs import wait_for_schemas
 from tests.support.waiting import until
 
 
@@ -192,7 +193,7 @@ def test_a_secret_is_recognized_under_its_alias(coord_client):
 
     index = SchemaIndex()
     with coord_client.config("/app/", Login):
-        until(lambda: coord_client.range(SCHEMAS, prefix=True).items, "the schema is published")
+        wait_for_schemas(coord_client)
         for item in coord_client.range(SCHEMAS, prefix=True).items:
             index.add(item)
 
