@@ -9,26 +9,37 @@ transport therefore uses the library that each request comes from.
 from __future__ import annotations
 
 import sys
-from typing import Any, Self
+import time
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final, Self
 
+from coord.integrations._httpx_pools import Pool, Pools
 from coord.integrations._retry import AsyncServices, Attempts, Services, service_of
+
+_SWEEP_SECONDS: Final = 1.0
+_TLS_OPTIONS: Final = ("verify", "cert", "trust_env")
 
 
 def transport(**options: Any) -> Any:
-    """A transport for ``mounts=`` of a `Client` of httpx or httpx2, with the options of `HTTPTransport`."""
+    """A transport for ``mounts=`` of a `Client` of httpx or httpx2, with the options of `HTTPTransport`.
+
+    It has a connection pool for every ten instances that it is calling, and at most ten. Each has httpx's limit of 100
+    connections. Services that are called with TLS have pools of their own. With ``limits=``, the pools are not divided.
+    """
     return _Transport(options)
 
 
 def async_transport(**options: Any) -> Any:
     """A transport for ``mounts=`` of an `AsyncClient` of httpx or httpx2, with the options of `AsyncHTTPTransport`.
 
-    It belongs to the event loop that first uses it.
+    It belongs to the event loop that first uses it. See `transport` for its connection pools.
     """
     return _AsyncTransport(options)
 
 
-class _InnerTransports(dict[Any, Any]):
-    """One transport per library, and one more for each service that is called with TLS.
+class _InnerTransports:
+    """The pools of each library, and further ones for each service that is called with TLS.
 
     httpx finds an open connection by its address alone, whichever name its certificate was verified for.
     """
@@ -36,16 +47,41 @@ class _InnerTransports(dict[Any, Any]):
     def __init__(self, class_name: str, options: dict[str, Any]) -> None:
         self._class_name = class_name
         self._options = options
+        self._groups: dict[tuple[Any, str], Pools] = {}
+        self._tls_contexts: dict[Any, Any] = {}
+        self._sweep_at = 0.0
 
-    def for_request(self, request: Any) -> Any:
-        """Return the transport for a request, which is created on first use."""
-        uses_tls = request.url.scheme in ("https", "wss")
-        verified_service = service_of(request.url.host) if uses_tls else ""
-        return self[_library_of(request), verified_service]
+    def use(self, request: Any, service: str) -> AbstractContextManager[Pool]:
+        """Provide the pool for a request that already has the address of an instance."""
+        httpx = _library_of(request)
+        key = (httpx, service if request.url.scheme in ("https", "wss") else "")
+        if key not in self._groups:
+            divided = "limits" not in self._options  # the caller's limits are meant for one pool
+            make = partial(_make_transport, httpx, self._class_name, self._options, self._tls_contexts)
+            self._groups.setdefault(key, Pools(make, divided=divided))
+        return self._groups[key].use(request.url.netloc.decode() if service else "")
 
-    def __missing__(self, key: tuple[Any, str]) -> Any:
-        httpx, _service = key
-        return self.setdefault(key, getattr(httpx, self._class_name)(**self._options))
+    def remove_unused(self) -> list[Any]:
+        """Return the transports that are no longer needed, which the caller has to close."""
+        now = time.monotonic()
+        if now < self._sweep_at:
+            return []
+
+        self._sweep_at = now + _SWEEP_SECONDS
+        return [pool.transport for group in list(self._groups.values()) for pool in group.remove_unused()]
+
+    def all(self) -> list[Any]:
+        """Return all transports."""
+        return [pool.transport for group in list(self._groups.values()) for pool in group.pools]
+
+
+def _make_transport(httpx: Any, class_name: str, options: dict[str, Any], tls_contexts: dict[Any, Any]) -> Any:
+    """Create a transport of httpx. All share one TLS context, because loading certificates takes many milliseconds."""
+    options = dict(options)
+    tls_options = {name: options.pop(name) for name in _TLS_OPTIONS if name in options}
+    if httpx not in tls_contexts:
+        tls_contexts[httpx] = httpx.create_ssl_context(**tls_options)
+    return getattr(httpx, class_name)(verify=tls_contexts[httpx], **options)
 
 
 class _Transport:
@@ -54,21 +90,29 @@ class _Transport:
         self._services = Services()
 
     def handle_request(self, request: Any) -> Any:
+        for unused in self._inner.remove_unused():
+            unused.close()
+
         httpx = _library_of(request)
-        send = self._inner.for_request(request).handle_request
         if not (service := service_of(request.url.host)):
-            return send(request)
+            return self._send(request, service)
 
         attempts = self._services.attempts(service)
         while True:
             try:
-                return send(_redirected(request, attempts))
+                return self._send(_redirected(request, attempts), service)
             except httpx.TransportError as error:
                 if not _another(attempts, request, error):
                     raise
 
+    def _send(self, request: Any, service: str) -> Any:
+        with self._inner.use(request, service) as pool:
+            response = pool.transport.handle_request(request)
+            pool.responses.add(response)
+            return response
+
     def close(self) -> None:
-        for inner in list(self._inner.values()):  # a concurrent request may add one
+        for inner in self._inner.all():
             inner.close()
         self._services.close()
 
@@ -85,21 +129,29 @@ class _AsyncTransport:
         self._services = AsyncServices()
 
     async def handle_async_request(self, request: Any) -> Any:
+        for unused in self._inner.remove_unused():
+            await unused.aclose()
+
         httpx = _library_of(request)
-        send = self._inner.for_request(request).handle_async_request
         if not (service := service_of(request.url.host)):
-            return await send(request)
+            return await self._send(request, service)
 
         attempts = await self._services.attempts(service)
         while True:
             try:
-                return await send(_redirected(request, attempts))
+                return await self._send(_redirected(request, attempts), service)
             except httpx.TransportError as error:
                 if not _another(attempts, request, error):
                     raise
 
+    async def _send(self, request: Any, service: str) -> Any:
+        with self._inner.use(request, service) as pool:
+            response = await pool.transport.handle_async_request(request)
+            pool.responses.add(response)
+            return response
+
     async def aclose(self) -> None:
-        for inner in list(self._inner.values()):  # a concurrent request may add one
+        for inner in self._inner.all():
             await inner.aclose()
         await self._services.close()
 
