@@ -112,6 +112,10 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
 
         with self._waking_caller(self._followed(), Mailbox()) as changed:
             while (mirror := self._mirror).revision < revision:
+                # The event of the caller's own write usually arrives just after the response.
+                if changed.wait(mirror.patience(self._left(deadline))):
+                    continue
+
                 # The revision may have changed no cached key, in which case no event will come.
                 run_blocking(mirror.confirm(Retrier(self._client._backend, deadline)))
                 if mirror.revision >= revision:

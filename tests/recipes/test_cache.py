@@ -229,3 +229,34 @@ def test_a_slow_read_gets_more_time_and_an_outage_does_not(
     with KeyCache(Client(sandbox, number=1), "app/", prefix=True, timeout=60) as cache:
         assert len(cache) == 1
         assert sandbox.clock.now() - started < opens_within
+
+
+def test_a_write_whose_event_follows_its_response_needs_no_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.recipes.cache.CONFIRM_SECONDS_PER_KEY", 60.0)  # as if the cache were huge
+    sandbox = Sandbox()
+    client = Client(sandbox, number=1)
+    sandbox.server.put(b"app/a", b"1")
+
+    with KeyCache(client, "app/", prefix=True) as cache:
+        sandbox.server.put(b"app/a", b"2")
+        client.requests.clear()
+        delivery = threading.Timer(0.05, catch_up, [cache])
+        delivery.start()
+
+        assert cache.wait_for(3, timeout=None)["app/a"].value == b"2"
+        delivery.join()
+        assert not client.requests
+
+
+def test_a_snapshot_finds_a_key_without_copying_the_others() -> None:
+    sandbox = Sandbox()
+    sandbox.server.put(b"app/a", b"1")
+    sandbox.server.put(b"app/b", b"1")
+
+    with KeyCache(Client(sandbox, number=1), "app/", prefix=True) as cache:
+        snapshot = cache.snapshot
+        sandbox.server.txn(Txn(then=(Put(b"app/a", b"2"), Delete(b"app/b"), Put(b"app/c", b"2"))))
+        catch_up(cache)
+
+        assert [snapshot["app/a"].value, snapshot["app/b"].value, "app/c" in snapshot] == [b"1", b"1", False]
+        assert snapshot._copied is None
