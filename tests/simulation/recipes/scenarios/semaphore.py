@@ -17,7 +17,7 @@ from coord.recipes._base.keys import permits_of
 from coord.recipes._base.ownership.guard import GuardBase
 from coord.recipes._base.ownership.wait_queue import QueueRules, permit_rules
 from coord.recipes.locks.permits import Demand
-from coord.recipes.locks.semaphore import PermitQueue
+from coord.recipes.locks.semaphore import LONG_QUEUE, MAX_WINDOW, PermitQueue
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, stands_in_line
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -144,3 +144,19 @@ def build(seed: int) -> SemaphoreScenario:
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
     return SemaphoreScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))
+
+
+def long_queue(seed: int) -> SemaphoreScenario:
+    """Return a scenario with so many waiters that the last ones watch only the keys nearest to them."""
+    chance = random.Random(~seed)
+    limit = MAX_WINDOW + 1
+    shape = Shape(
+        programs=(LONG_QUEUE * limit // 2, LONG_QUEUE * limit // 2, chance.choice((3, 6))),
+        demands=chance.choice((((limit, 1),), ((limit, 1), (limit, 3)), ((limit, 1), (limit, 1), (limit + 1, 2)))),
+        hold=chance.choice((1.0, 3.0)),
+        limit=chance.choice((None, None, 5.0)),
+    )
+    faults = Faults(revoke=chance.choice((0, 0, 2)))
+    scenario = SemaphoreScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))
+    scenario.world.spread_faults(steps=400)
+    return scenario
