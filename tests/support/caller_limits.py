@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from unittest.mock import patch
 
 from coord.recipes._base import admission
+from coord.recipes._base.exactly_once import combining
 
 
-def callers_limited_to(limit: int) -> AbstractContextManager[object]:
+@contextmanager
+def callers_limited_to(limit: int) -> Iterator[None]:
     """Inside the block, only this many callers of a client compete on the server for one name."""
-    return patch.multiple(admission, MAX_WAITERS=limit, MAX_UPDATES=limit, MAX_CALLERS=limit)
+    with (
+        patch.multiple(admission, MAX_WAITERS=limit, MAX_UPDATES=limit, MAX_CALLERS=limit),
+        patch.object(combining, "ALONE", limit - 1),  # the sender of a line needs a place too
+    ):
+        yield

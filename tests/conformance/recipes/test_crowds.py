@@ -8,13 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
 import pytest
 
 import coord
-from coord.errors import AlreadyDone, ClosedError
+from coord.errors import AlreadyDone, ClosedError, OutOfBounds
 from coord.events import CallEnded
 from coord.recipes._base.ownership import wait_queue
 from tests.support.caller_limits import callers_limited_to
@@ -177,3 +178,29 @@ async def test_a_holder_that_waits_behind_a_crowd_is_warned_of_its_deadlock(
 
     await (await again).release()
     assert await crowd == [None] * CROWD
+
+
+async def test_combined_additions_are_exact_while_callers_are_cancelled(crowded: coord.aio.Client) -> None:
+    counter = crowded.counter("n")
+    tasks = [asyncio.create_task(counter.add()) for _ in range(1000)]
+    for victim in tasks[:20]:  # each is the next to send a request for the others
+        await asyncio.sleep(0.002)
+        victim.cancel()
+
+    values = await asyncio.gather(*tasks[20:])
+    await asyncio.wait(tasks)
+
+    assert len(set(values)) == 980
+    assert max(values) <= await counter.get() <= 1000
+
+
+def test_threads_share_the_bounds_of_a_counter(endpoint: str, prefix: bytes) -> None:
+    def take(_: int) -> int | None:
+        with suppress(OutOfBounds):
+            return client.counter("stock", start=300, minimum=0).subtract()
+        return None
+
+    with coord.connect(endpoint, namespace=prefix, timeout=30) as client, ThreadPoolExecutor(CROWD) as pool:
+        left = [value for value in pool.map(take, range(400)) if value is not None]
+
+    assert sorted(left) == list(range(300))

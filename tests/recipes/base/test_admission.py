@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
@@ -15,7 +16,7 @@ from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown, W
 from coord.recipes._base import admission
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules, reader_rules
 from coord.recipes._base.timeouts import acquire_options
-from coord.recipes.counter import CounterOptions, StoredCounter
+from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 from coord.recipes.rate_limit import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimWorld
@@ -63,8 +64,13 @@ def lock(backend: Backend) -> Awaitable[object]:
     return WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout=3))
 
 
+_SIZES = itertools.count(1000)
+
+
 def add(backend: Backend, timeout: float) -> Awaitable[int]:
-    return StoredCounter(backend, b"a", CounterOptions(0), backend.now).add(1, backend.now() + timeout)
+    """Add to a counter with bounds of its own, so that the call is not combined with others."""
+    options = CounterOptions(0, Bounds(maximum=next(_SIZES)))
+    return StoredCounter(backend, b"a", options, backend.now).add(1, backend.now() + timeout)
 
 
 def test_waiters_that_time_out_together_share_the_check_of_the_server(world: SimWorld) -> None:
@@ -121,7 +127,8 @@ def test_a_short_timeout_is_extended_only_by_the_time_spent_in_memory(world: Sim
 
 def test_a_rate_limit_raises_its_usual_timeout(world: SimWorld) -> None:
     def acquire(backend: Backend) -> Awaitable[None]:
-        bucket = TokenBucket(backend, b"a", Rate(per_second=1000, burst=1000), backend.now)
+        size = next(_SIZES)  # calls with different rates are not combined
+        bucket = TokenBucket(backend, b"a", Rate(per_second=size, burst=size), backend.now)
         return bucket.acquire(1, acquire_options(backend, TTL, timeout=2))
 
     assert set(errors_in(run_crowd(world, acquire))) == {WaitTimeout}

@@ -24,7 +24,7 @@ def place_never_freed(stack: contextlib.ExitStack) -> None:
         try:
             return await original(backend, own, callers, *rest)
         except BaseException:
-            callers.insert(callers.index(own), admission._Caller())
+            callers.insert(callers.index(own), admission.Caller())
             raise
 
     swap(stack, admission, "_wait_in_memory", wait)

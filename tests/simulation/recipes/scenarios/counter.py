@@ -1,7 +1,8 @@
 """Simulates concurrent updates of a counter, which may have a bound and a TTL.
 
-1. Every change belongs to one call, and no call changes the value twice.
-2. A call returns the value that it produced. A call that reports a definite failure is never applied.
+1. Every change belongs to one call or to several of one client, and no call changes the value twice.
+2. A call returns the value that it produced, and the calls of one change agree on their order. A call that reports a
+   definite failure is never applied, and one that is rejected did not fit a value that the counter had meanwhile.
 3. Until the period ends, the stored keys add up to all applied changes, however they are folded and whenever their
    leases expire. No period starts before the previous one has ended.
 4. No receipt is left.
@@ -13,6 +14,7 @@ import itertools
 import math
 import random
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds
@@ -39,6 +41,7 @@ class Shape:
         maximum: The upper bound.
         ttl: The length of a period.
         rest: Seconds between calls.
+        hurried: Every how many calls have a tenth of the timeout; 0 for none.
     """
 
     programs: tuple[int, ...] = (1, 1)
@@ -48,6 +51,15 @@ class Shape:
     maximum: int | None = None
     ttl: float | None = None
     rest: float = 0.0
+    hurried: int = 0
+
+
+class Change(NamedTuple):
+    """An applied change: the value before it, the sum of its increments, and what its calls have seen of that sum."""
+
+    before: int
+    total: int
+    seen: list[int]
 
 
 class EagerCounter(StoredCounter):
@@ -68,7 +80,8 @@ class CounterScenario(Scenario):
         self._ends = math.inf  # the end of the period
         self._stored: dict[bytes, int] = {}  # the base and the changes, oldest first
         self._steps = itertools.count(1)
-        self._made: dict[int, int | None] = {}  # results by increment, which is unique to each call; None if rejected
+        self._made: dict[int, Change] = {}  # by increment, which is unique to each call
+        self._values = [START]  # each one that a call may have found
         self._never: set[int] = set()  # increments of calls that reported a definite failure
 
         self.world.server.listeners.append(self._on_commit)
@@ -88,20 +101,25 @@ class CounterScenario(Scenario):
 
             # Each call adds another power of two, so a change identifies its call.
             by = 2**step
-            deadline = backend.now() + shape.call_timeout
+            is_hurried = shape.hurried and step % shape.hurried == 0
+            deadline = backend.now() + shape.call_timeout / (10 if is_hurried else 1)
+            found_from = len(self._values) - 1
 
             try:
                 if shape.swaps and step % shape.swaps == 0:
                     reported = await counter.swap(by.__add__, deadline)
                 else:
                     reported = await counter.add(by, deadline)
-            except (CallTimeout, OutOfBounds):
+            except CallTimeout:
                 self._check_not_applied(by)
+            except OutOfBounds as error:
+                self._check_not_applied(by)
+                if self._fits(error.value + by) or error.value not in (START, *self._values[found_from:]):
+                    raise Violation(f"{by} was rejected at {error.value}") from error
             except OutcomeUnknown:
                 self.timeouts += 1
             else:
-                if self._made.get(by) != reported:
-                    raise Violation(f"a call returned {reported}; expected {self._made.get(by)}")
+                self._check_result(by, reported)
                 self.entered.append(reported)
                 added += 1
 
@@ -116,10 +134,22 @@ class CounterScenario(Scenario):
                 error.__traceback__ = None
                 error = error.__context__
 
+    def _check_result(self, by: int, reported: int) -> None:
+        if by not in self._made:
+            raise Violation(f"a call returned {reported}, but {by} was not added")
+
+        # The result includes the call's own increment, and those of the calls before it in the same change.
+        change = self._made[by]
+        own = reported - change.before
+        in_order = all(own != other and own & other in (own, other) for other in change.seen)
+        if not own & by or own & ~change.total or not in_order:
+            raise Violation(f"a call returned {reported} for {by}, in {change}")
+        change.seen.append(own)
+
     def _check_not_applied(self, by: int) -> None:
         self.timeouts += 1
         self._never.add(by)
-        if self._made.get(by) is not None:
+        if by in self._made:
             raise Violation(f"{by} was added, but its call reported that it was not")
 
     def _on_commit(self, _revision: int, events: list[WatchEvent]) -> None:
@@ -152,15 +182,18 @@ class CounterScenario(Scenario):
         self._value = START
         self._ends = ends
 
-    def _add(self, by: int) -> None:
-        if by <= 0 or by & (by - 1) or by in self._made:
-            raise Violation(f"{by} was added to {self._value}, but no call requested it, or it was applied twice")
-        if by in self._never and self._fits(self._value + by):
-            raise Violation(f"{by} was added after its call reported that it was not")
+    def _add(self, total: int) -> None:
+        increments = [2**bit for bit in range(total.bit_length()) if total >> bit & 1]
+        if total <= 0 or any(by in self._made for by in increments):
+            raise Violation(f"{total} was added to {self._value}, but no call requested it, or it was applied twice")
+        if not self._fits(self._value + total):
+            return
+        if self._never.intersection(increments):
+            raise Violation(f"{total} was added after one of its calls reported that it was not")
 
-        self._made[by] = None
-        if self._fits(self._value + by):
-            self._value = self._made[by] = self._value + by
+        self._made.update(dict.fromkeys(increments, Change(self._value, total, [])))
+        self._value += total
+        self._values.append(self._value)
 
     def _fits(self, value: int) -> bool:
         return self.shape.maximum is None or value <= self.shape.maximum
@@ -193,3 +226,23 @@ def build(seed: int) -> CounterScenario:
     )
     faults = chance.choice((Faults(), Faults(revoke=2), BROKEN_CONNECTIONS))
     return CounterScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))
+
+
+def crowd(seed: int) -> CounterScenario:
+    """Return a scenario whose calls are combined, with many cancellations and timeouts of their senders."""
+    chance = random.Random(~seed)
+    shape = Shape(
+        programs=chance.choice(((6,), (5, 1), (4, 4))),
+        calls=chance.choice((3, 5)),
+        call_timeout=chance.choice((1.0, 3.0, 30.0)),
+        swaps=chance.choice((0, 0, 7)),
+        maximum=chance.choice((None, 2**14, 2**18 + 100)),
+        ttl=chance.choice((None, None, 12.0)),
+        hurried=chance.choice((0, 2, 3)),
+    )
+    faults = chance.choice((Faults(revoke=1), Faults(cancel=10, crash=0, close=0), Faults(delay=6), BROKEN_CONNECTIONS))
+    scenario = CounterScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(8))
+    scenario.caller_limit = 2 + seed % 2
+    scenario.world.net.latency = chance.choice((0.0, 0.02, 0.1))
+    scenario.world.spread_faults(steps=40)
+    return scenario

@@ -73,6 +73,7 @@ SCENARIOS: Final = (
     "queue_outcomes",
     "rwlock",
     "semaphore",
+    "semaphore.long_queue",
     "registry",
     "membership",
     "topic",
@@ -83,18 +84,20 @@ SCENARIOS: Final = (
     "unique",
     "every",
     "counter",
+    "counter.crowd",
     "rate_limit",
     "handover",
     "overload",
     "admission",
     "pins",
 )
-"""Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``."""
+"""Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``, or names its function."""
 
 
 def builder(name: str) -> Build:
     """Return the function that builds a seed's scenario."""
-    build: Build = importlib.import_module(f"tests.simulation.recipes.scenarios.{name}").build
+    module, _, function = name.partition(".")
+    build: Build = getattr(importlib.import_module(f"tests.simulation.recipes.scenarios.{module}"), function or "build")
     return build
 
 
