@@ -21,7 +21,7 @@ from coord._core.redaction import without_credentials
 from coord._system import listening
 from coord.errors import UsageError
 from coord.recipes._base.ephemeral import ID_PATTERN
-from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
+from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, MAX_DNS_LABEL, Layout
 from coord.recipes.registry.register import refuse_wildcard
 
 logger = logging.getLogger("coord.registry")
@@ -147,6 +147,8 @@ def check_advertised(given: str | None) -> None:
 
     if "//" in _advertised(given):  # a wildcard host is replaced later, but a URL is registered as it is
         refuse_wildcard(_advertised(given))
+    elif "/" in _advertised(given).rstrip("/"):
+        raise UsageError("the path of the address would be lost; give a whole URL, as in 'http://HOST:PORT/PATH'")
 
 
 def _advertised(given: str | None) -> str:
@@ -203,7 +205,8 @@ def id_of_address(address: str, layout: Layout) -> str:
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
     pattern = FOREIGN_LAYOUTS[layout].id if layout in FOREIGN_LAYOUTS else ID_PATTERN
     has_credentials = without_credentials(address) != address  # an ID is shown where the address is redacted
-    if has_credentials or not re.fullmatch(pattern, name):
+    is_too_long = layout == "skydns" and len(name) > MAX_DNS_LABEL
+    if has_credentials or is_too_long or not re.fullmatch(pattern, name):
         digest = hashlib.sha256(name.encode()).digest()
         return str(int.from_bytes(digest[:7]))  # every layout accepts digits
     return name

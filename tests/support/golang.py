@@ -3,6 +3,7 @@
 Each folder of `tests/etcd` is a Go module that pins one release. A program is built into `.etcd/` when it is first
 needed, which takes half a minute; the modules come through Go's module proxy. `tests/etcd/kubernetes` pins a Kubernetes
 API server, which takes minutes to build; only `nox -s kubernetes` needs it. `tests/etcd/h2spec` pins h2spec.
+`tests/etcd/client-3.6.4` pins a Go client whose resolver is stricter about metadata than the newest one.
 
     python -m tests.support.golang 3.7 3.6      # builds these releases now
 """
@@ -27,12 +28,14 @@ PACKAGES = {
     "etcdutl": "go.etcd.io/etcd/etcdutl/v3",
     "benchmark": "go.etcd.io/etcd/v3/tools/benchmark",
     "gopeer": "./gopeer",
+    "dialer": "./dialer",
     "common.test": "go.etcd.io/etcd/tests/v3/common",
     "e2e.test": "go.etcd.io/etcd/tests/v3/e2e",
     "kube-apiserver": "k8s.io/kubernetes/cmd/kube-apiserver",
     "h2spec": "github.com/summerwind/h2spec/cmd/h2spec",
 }
 NEWEST = "3.7"
+OLD_CLIENT = "client-3.6.4"
 NO_DEBUG_INFO = ("-gcflags=all=-dwarf=false", "-ldflags=-w")  # builds faster; stack traces do not need it
 
 skip_unbuilt = False  # set by tests/conftest.py, so that pytest compiles only on request
@@ -115,6 +118,8 @@ def main() -> None:
         try:
             for name in names:
                 program(name, release)
+            if release == NEWEST:
+                program("dialer", OLD_CLIENT)
         except GoMissing as missing:
             sys.exit(str(missing))
 

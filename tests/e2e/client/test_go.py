@@ -10,12 +10,16 @@ KEY REVISION" once it is the owner. "observe" prints each leader, "resolve" prin
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 
 import coord
+from coord.integrations.grpc import add_health
 from tests.e2e.support.subprocesses import Subprocess, python
 from tests.support import golang
 from tests.support.servers import ServerProcess
@@ -176,3 +180,29 @@ def test_we_find_what_go_registers(client: coord.Client, peer: Peer, name: str) 
 
         endpoint.send_line("go")
         until(lambda: not view.instances, "it is gone")
+
+
+def test_an_older_go_client_survives_our_metadata(client: coord.Client, server: ServerProcess, name: str) -> None:
+    """That client panics for metadata that Go cannot compare, at the latest when the list of instances changes."""
+    try:
+        dialer = golang.program("dialer", golang.OLD_CLIENT)
+    except golang.GoMissing as missing:
+        pytest.skip(str(missing))
+
+    with ExitStack() as stack:
+        go = stack.enter_context(Subprocess(str(dialer), server.endpoint, name, pipe_stdin=True))
+
+        def has_called(address: str) -> bool:
+            assert go.running, go.text
+            go.send_line("call")
+            return f"called {address}" in go.text
+
+        for version in "12":
+            instance = grpc.server(ThreadPoolExecutor(2))
+            add_health(instance)
+            address = f"127.0.0.1:{instance.add_insecure_port('127.0.0.1:0')}"
+            instance.start()
+            stack.callback(instance.stop, 0)
+
+            stack.enter_context(client.register(name, address, layout="go", metadata={"version": version}))
+            until(partial(has_called, address), "Go calls the instance")

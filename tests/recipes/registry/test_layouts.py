@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
 from coord.errors import ClosedError, UsageError
@@ -22,6 +23,7 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import async_instances
 from coord.recipes.registry.health import Check
 from coord.recipes.registry.instance import Instance, new_instance, parse_instance, service_prefix
+from coord.recipes.registry.listening import id_of_address
 from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 
@@ -42,7 +44,7 @@ def test_the_stored_value_equals_gos() -> None:
     assert go_instance()._encode() == b'{"Op":0,"Addr":"a:1","Metadata":null}'
     assert (
         go_instance(metadata={"z": "ü", "a": "1"})._encode()
-        == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
+        == r'{"Op":0,"Addr":"a:1","Metadata":"{\"a\":\"1\",\"z\":\"ü\"}"}'.encode()
     )
     assert go_instance(id="x/y").key == b"orders/x/y"
 
@@ -307,3 +309,92 @@ def test_an_id_that_was_registered_again_meanwhile(caplog: pytest.LogCaptureFixt
 
     other.close()
     assert client.stored == []
+
+
+@pytest.mark.parametrize("metadata", [{"version": "2", "ü": '"'}, {"Metadata": '{"a":"1"}'}])
+def test_metadata_survives_gos_layout(metadata: dict[str, str]) -> None:
+    assert parsed(go_instance(metadata=metadata)._encode()).metadata == metadata
+
+
+@pytest.mark.parametrize("text", ["plain", "{}", '{"a":1}', '{"a": "1"}', r'{"a":"\ud800"}', "[" * 100_000], ids=len)
+def test_other_text_in_gos_metadata_stays_text(text: str) -> None:
+    assert parsed(json.dumps({"Addr": "a:1", "Metadata": text})).metadata == {"Metadata": text}
+
+
+@pytest.mark.parametrize(
+    ("layout", "service", "key", "value", "address", "metadata"),
+    [
+        ("go", "a", "a/h:1", '{"Op":0,"Addr":"h:1","Metadata":{"v":"2"}}', "h:1", {"v": "2"}),
+        ("traefik", "7", "traefik/http/services/7/loadBalancer/servers/1/url", "http://h:None", "h:None", {}),
+        ("skydns", "any", "/skydns/internal/coord/any/" + "a" * 64, '{"host":"h","port":0,"ttl":5}', "h:0", {}),
+    ],
+    ids=["go", "traefik", "skydns"],
+)
+def test_what_release_1_12_registered_is_listed(layout, service, key, value, address, metadata, coord_client) -> None:
+    coord_client.put(key, value)
+    [instance] = coord_client.instances(service, layout=layout)
+    assert (instance.address, instance.metadata) == (address, metadata)
+
+
+@pytest.mark.parametrize("layout", ["traefik", "skydns"])
+@pytest.mark.parametrize(
+    "address", ["h:None", "h:${PORT}", "h:80 ", " h:80", "h:", "h:65536", "a b:80", "[::1:80/", "h:80/%zz", "a..b:80"]
+)
+def test_a_malformed_address_is_refused(layout: Any, address: str, coord_client) -> None:
+    with pytest.raises(UsageError, match=r"10\.0\.0\.7:8080"):
+        coord_client.register("orders", address, layout=layout)
+
+    with coord_client.register("orders", "h:80", layout=layout) as registration:
+        with pytest.raises(UsageError, match=r"10\.0\.0\.7:8080"):
+            registration.update(address=address)
+        assert coord_client.instances("orders", layout=layout)[0].address == "h:80"
+
+
+@pytest.mark.parametrize(
+    ("layout", "addresses"),
+    [
+        ("traefik", ["web", "my_web.:80", "[::1]:80", "h2c://127.0.0.1:80", "https://ann:a%20b@web/shop?a=1"]),
+        ("skydns", ["my_web.:80", "[::1]:80", "127.0.0.1:65535"]),
+    ],
+)
+def test_well_formed_addresses_are_registered(layout: Any, addresses: list[str], coord_client) -> None:
+    for address in addresses:
+        with coord_client.register("orders", address, layout=layout):
+            assert coord_client.instances("orders", layout=layout)[0].address == address
+
+
+@pytest.mark.parametrize(
+    ("layout", "service", "name"),
+    [
+        ("traefik", "7", "1"),
+        ("skydns", "any", "a"),
+        ("skydns", "a", "any"),
+        ("skydns", "a" * 64, "a"),
+        ("skydns", "a", "a" * 64),
+    ],
+)
+def test_a_name_that_means_something_else_is_refused(layout: Any, service: str, name: str, coord_client) -> None:
+    with pytest.raises(UsageError, match=r"Traefik|CoreDNS"):
+        coord_client.register(service, "h:80", layout=layout, id=name)
+
+
+def test_the_id_of_a_server_fits_into_a_dns_label(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "h" * 60)
+    assert len(id_of_address("web:80", "skydns")) <= 63
+
+
+@pytest.mark.parametrize(
+    ("layout", "readable", "unreadable"),
+    [
+        ("traefik", ["shop/", "shop"], ["/shop/", "/shop", "a//"]),
+        ("skydns", ["/shop"], ["shop/", "/shop/", "shop", "/"]),
+    ],
+)
+def test_a_namespace_that_the_reader_cannot_reach_is_refused(layout: Any, readable, unreadable) -> None:
+    for namespace in readable:
+        with coord.connect("memory://", namespace=namespace) as client, client.register("a", "h:80", layout=layout):
+            assert client.instances("a", layout=layout)
+
+    for namespace in unreadable:
+        with coord.connect("memory://", namespace=namespace) as client, pytest.raises(UsageError, match="namespace"):
+            client.register("a", "h:80", layout=layout)

@@ -402,3 +402,12 @@ def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
     ):
         until(lambda: not client.instances("orders")[0].available, "it waits for its first check")
         check.results.put(True)  # ends the blocked check
+
+
+def test_an_address_whose_path_would_be_lost_is_refused(coord_client, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(coord.UsageError, match="whole URL"):
+        coord_client.serving("orders", "127.0.0.1:8000/shop")
+
+    monkeypatch.setenv("COORD_ADVERTISE", "127.0.0.1/shop")
+    with pytest.raises(coord.UsageError, match="whole URL"):
+        coord_client.serving("orders")
