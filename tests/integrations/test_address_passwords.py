@@ -18,6 +18,7 @@ import coord
 from coord._core.redaction import without_credentials
 from coord.console import commands, masking
 from coord.integrations.prometheus import targets
+from tests.support.cli import run_cli
 from tests.support.waiting import until
 
 SECRET = "S3CRET"
@@ -149,3 +150,16 @@ def test_a_hostile_address_does_not_stall_its_reader(piece: str) -> None:
 
     assert masking.address(address)
     assert without_credentials(address)
+
+
+def test_the_commands_mask_the_password(coord_client, capsys, monkeypatch) -> None:
+    address = f"amqp://ana:{SECRET}@host:1"
+    monkeypatch.setattr("coord.cli.options.Options.connect", lambda *_, **__: coord_client)
+
+    with coord_client.register("broker", address):
+        for words in (["services"], ["drain", "add", "broker", address, "--reason=test"], ["drain", "list"]):
+            printed = run_cli(capsys, *words).out
+            assert "amqp://ana:***@host:1" in printed
+            assert SECRET not in printed
+
+        assert address in run_cli(capsys, "-w", "json", "services").out, "programs connect to it"

@@ -8,6 +8,7 @@ from dataclasses import asdict
 
 import click
 
+from coord._core.redaction import with_masked_password
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import DURATION, Group, argument
@@ -38,7 +39,7 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
     if options.json:
         output.as_json({"drain": asdict(drain), "addresses": addresses})
     elif addresses:
-        output.line(f"drained {', '.join(addresses)}")
+        output.line("drained " + ", ".join(with_masked_password(address, "***") for address in addresses))
 
     if not addresses:
         output.problem("coord drain: no registered instance matches; the drain applies to any that registers later")
@@ -69,5 +70,5 @@ def list_drains(options: Options, service: str) -> None:
     rows = [asdict(drain) for name in services for drain in client.drains(name).list()]
     if not options.json:
         for row in rows:
-            row["instance"] = row["instance"] or "(all)"
+            row["instance"] = with_masked_password(row["instance"] or "(all)", "***")
     output.records(options.json, "drains", rows, ("service", "instance", "since", "until", "by", "reason"))
