@@ -3,13 +3,16 @@
 All beat processes compete in an election, and only the leader sends tasks. It first records each task's last run in a
 transaction that fails if leadership has changed. A beat that was suspended between checking and sending therefore
 cannot duplicate a task that its successor has sent.
+
+A leader that cannot reach its broker leaves the election before it records the run, so that its successor sends it.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from datetime import datetime
+import time
+from datetime import UTC, datetime
+from math import inf
 from typing import Any
 
 import coord
@@ -18,8 +21,13 @@ from coord.ops import put
 
 try:
     from celery import Celery, beat, signals
+    from celery.utils.time import maybe_make_aware
+    from kombu.exceptions import OperationalError
 except ImportError as error:
     raise ImportError("coord.integrations.celery needs Celery: pip install celery") from error
+
+BROKER_SECONDS = 1.0
+"""For how long a response of the broker is trusted, and how often a beat without a broker tries again."""
 
 
 def _exit_on_sigterm(**_: object) -> None:
@@ -41,9 +49,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         keys = f"celery-beat/{app.main or 'celery'}"
         self._election = coord.election(f"{keys}/leader", ttl=app.conf.get("coord_beat_ttl", 10))
         self._leader: coord.Leadership | None = None
-        self._roles: Iterator[Any] | None = None
+        self._roles: Any = None  # a generator, while this beat is in the election
+        self._broker_seen_at = -inf
+        self._has_lost_broker = False
 
         self._sent = f"{keys}/sent"
+        self._absent = f"{keys}/absent"  # the recorded tasks that the last leader did not have
         self._writes = OrderedWrites(self._sent)
         self._times: dict[str, str] = {}  # includes the tasks that only other versions of the application know
         super().__init__(app, **options)
@@ -55,6 +66,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send a due task if this beat is the leader. Returns the seconds until the next call."""
+        if self._has_lost_broker:
+            if not self._reaches_broker():
+                return BROKER_SECONDS
+            self._has_lost_broker = False
+            self.logger.info("beat: the broker responds, so this process joins the election again")
+
         if self._leader is None or self._leader.ended:
             # Wait for the next role. It repeats at an interval, so that a standby also returns to Celery's loop.
             if self._roles is None:
@@ -66,23 +83,77 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         seconds: float = super().tick(*arguments, **options)
         return seconds
 
+    def is_due(self, entry: beat.ScheduleEntry) -> Any:
+        """Return whether to send a task now, and the seconds until the next check. Without a broker, none is due."""
+        state = super().is_due(entry)
+        if state[0] and not self._reaches_broker():
+            return False, BROKER_SECONDS
+        return state
+
     def apply_entry(self, entry: beat.ScheduleEntry, producer: Any = None) -> None:
         """Record the run of a task and then send it, unless leadership has been lost."""
         if self._leader is not None and self._record(self._leader):
             super().apply_entry(entry, producer)
 
+    def apply_async(self, *arguments: Any, **options: Any) -> Any:
+        """Send a task. If the broker fails, make way for another beat. It may have the task, so the run is spent."""
+        try:
+            return super().apply_async(*arguments, **options)
+        except beat.SchedulingError as error:
+            if isinstance(error.__context__, OperationalError):
+                self._leave_election(error.__context__)
+            raise
+
+    def _reaches_broker(self) -> bool:
+        """Return whether the broker accepts a connection, and leave the election if it does not.
+
+        Celery's own connection cannot tell: it notices a failure only in a send, and its first use retries for an hour.
+        """
+        if time.monotonic() < self._broker_seen_at + BROKER_SECONDS:
+            return True
+
+        try:
+            with self.app.connection_for_write() as connection:
+                if connection.transport.driver_type == "redis":  # which ignores Celery's timeout for connections
+                    limits = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), connection.connect_timeout)
+                    connection.transport_options = limits | connection.transport_options
+                connection.ensure_connection(max_retries=len(connection.alt), interval_start=0, interval_step=0)
+        except OperationalError as error:
+            self._leave_election(error)
+            return False
+
+        self._broker_seen_at = time.monotonic()
+        return True
+
+    def _leave_election(self, error: BaseException) -> None:
+        """Stay out of the election until the broker responds again."""
+        if not self._has_lost_broker:
+            self.logger.error("beat: this process leaves the election until its broker responds: %s", error)
+        self._has_lost_broker = True
+        self._broker_seen_at = -inf
+
+        if self._roles is not None:
+            self._roles.close()
+        self._roles = self._leader = None
+
     def _take_over(self, leader: coord.Leadership) -> bool:
         """Resume from the previous leader's state. Returns False if leadership was lost."""
-        stored = retry_while_leading(leader, lambda: leader.txn().get(self._sent).commit().range(0))
+        stored = retry_while_leading(leader, lambda: leader.txn().get(self._sent).get(self._absent).commit())
         if stored is None:
             return False
         self.logger.info("beat: this process leads and sends the periodic tasks")
 
-        times = json.loads(stored.first.value) if stored.first else {}
-        self._times = times
+        sent_item = stored.range(0).first
+        absent_item = stored.range(1).first
+        self._times = json.loads(sent_item.value) if sent_item else {}
+
+        absent = []
+        if sent_item and absent_item and sent_item.mod_revision == absent_item.mod_revision:  # 1.12.0 writes only one
+            absent = json.loads(absent_item.value)
+
         for name, entry in self.get_schedule().items():
-            if name in times:
-                entry.last_run_at = datetime.fromisoformat(times[name]).astimezone(entry.default_now().tzinfo)
+            if name in self._times:
+                _resume(entry, datetime.fromisoformat(self._times[name]), was_absent=name in absent)
         self._heap = None  # the heap is ordered by the old times
 
         # The first run of a new task is due one period from now, even if all beats restart in the meantime.
@@ -91,5 +162,21 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _record(self, leader: coord.Leadership) -> bool:
         """Record when each task was last sent. Returns False if leadership was lost."""
         self._times |= {name: entry.last_run_at.isoformat() for name, entry in self.get_schedule().items()}
-        write = put(self._sent, json.dumps(self._times))
-        return retry_while_leading(leader, lambda: self._writes.commit(leader, write)) is not None
+        absent = sorted(self._times.keys() - self.get_schedule().keys())
+
+        writes = put(self._sent, json.dumps(self._times)), put(self._absent, json.dumps(absent))
+        return retry_while_leading(leader, lambda: self._writes.commit(leader, *writes)) is not None
+
+
+def _resume(entry: beat.ScheduleEntry, last_run: datetime, *, was_absent: bool) -> None:
+    """Give an entry the recorded time of its last run, in the form that its own clock has."""
+    started = entry.last_run_at
+
+    # Celery takes a naive time for UTC, whereas `astimezone` would take it for local time.
+    zone = entry.default_now().tzinfo
+    last_run = maybe_make_aware(last_run).astimezone(zone or UTC)
+    entry.last_run_at = last_run if zone else last_run.replace(tzinfo=None)
+
+    # A task that was not in the schedule has missed no run before this process started.
+    if was_absent and entry.is_due()[0]:
+        entry.last_run_at = max(entry.last_run_at, started, key=maybe_make_aware)

@@ -7,13 +7,15 @@ loop. It returns the seconds to sleep, which is 0 after it has sent a task. `Rec
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
 from celery import Celery
-from celery.schedules import crontab
+from celery.schedules import crontab, schedule
+from kombu.exceptions import OperationalError
 
 import coord
 from coord._core.error_groups import RENEWABLE
@@ -129,3 +131,64 @@ def test_nothing_is_connected_to_show_the_scheduler(monkeypatch: pytest.MonkeyPa
     Scheduler(Celery("shop", broker="memory://", set_as_current=False), lazy=True)
 
     create_client.assert_not_called()  # even if the scheduler has caught the error
+
+
+def new_leader(client: coord.Client, **entries: object) -> RecordingScheduler:
+    """Start a beat with these schedules in place of the current leader, and let it send what is due."""
+    for lease in client.lease.list():
+        client.lease.revoke(lease)
+
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.result_expires = None  # leaves out Celery's own task, which follows the real clock
+    app.conf.beat_schedule = {task: {"task": task, "schedule": when} for task, when in entries.items()}
+    beat = RecordingScheduler(app)
+    until(lambda: beat.tick() > 0, "it leads")
+    return beat
+
+
+@pytest.mark.parametrize("removed", [True, False])
+def test_a_task_misses_no_run_while_it_is_out_of_the_schedule(removed: bool, coord_client) -> None:
+    now = datetime(2031, 1, 15, tzinfo=UTC)
+    monthly = crontab(minute="0", hour="0", day_of_month="1", nowfun=lambda: now)
+    new_leader(coord_client, report=monthly)
+    if removed:
+        new_leader(coord_client)
+
+    now = datetime(2031, 3, 15, tzinfo=UTC)
+    beat = new_leader(coord_client, report=monthly)
+    assert list(beat.sent) == ([] if removed else ["report"])
+
+    now = datetime(2031, 4, 1, 0, 1, tzinfo=UTC)
+    assert beat.get_schedule()["report"].is_due().is_due
+
+
+@pytest.mark.skipif(not hasattr(time, "tzset"), reason="needs to change the time zone")
+@pytest.mark.parametrize("zone", ["EAST-9", "WEST+9"])
+def test_a_naive_clock_is_read_as_celery_reads_it(zone: str, coord_client) -> None:
+    now = datetime(2031, 1, 15, 12)
+    hourly = schedule(3600, nowfun=lambda: now)
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+
+            new_leader(coord_client, report=hourly)
+            assert not new_leader(coord_client, report=hourly).sent
+            now += timedelta(minutes=61)
+            assert new_leader(coord_client, report=hourly).sent == ["report"]
+    finally:
+        time.tzset()
+
+
+@pytest.mark.parametrize(("error", "leads"), [(OperationalError, False), (TypeError, True)])
+def test_a_beat_resigns_if_a_send_fails_because_of_the_broker(error, leads: bool, coord_client, monkeypatch) -> None:
+    """Another beat could not send a task with invalid arguments either."""
+    now = datetime(2031, 1, 15, tzinfo=UTC)
+    beat = new_leader(coord_client, report=schedule(3600, nowfun=lambda: now))
+    monkeypatch.setattr(beat, "send_task", Mock(side_effect=error))
+
+    now += timedelta(hours=2)
+    beat.tick()
+
+    beat.send_task.assert_called_once()
+    assert bool(coord_client.election("celery-beat/shop/leader").leader()) == leads
