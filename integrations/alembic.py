@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -32,7 +33,7 @@ logger = logging.getLogger("coord.alembic")
 
 
 def upgrade_once(
-    config: str | Config = "alembic.ini",
+    config: str | Config | None = None,
     revision: str = "head",
     *,
     lock: str | None = None,
@@ -46,7 +47,8 @@ def upgrade_once(
 
     Args:
         config: Path of ``alembic.ini`` or ``pyproject.toml``, or Alembic's own object. Both files are read if they are
-            in the same directory.
+            in the same directory. By default, the same files as for the ``alembic`` command, which follows the
+            environment variable ``ALEMBIC_CONFIG``.
         revision: The revision to upgrade to.
         lock: Name of the lock. By default it contains the host and the name of the database.
         timeout: Seconds to wait while another process migrates. None means no limit.
@@ -58,6 +60,8 @@ def upgrade_once(
             back.
         Exception: Any exception that a migration raises. The next process retries the upgrade.
     """
+    if config is None:
+        config = _default_config()
     settings = config if isinstance(config, Config) else _read_config(Path(config))
     script = ScriptDirectory.from_config(settings)
     behind: dict[str, bool] = {}  # by database, as env.py may connect to several
@@ -135,6 +139,14 @@ def _known_ancestors(script: ScriptDirectory, heads: Sequence[str], database: st
         pending.update(json.loads(parents.value))
 
     return pending & known
+
+
+def _default_config() -> Config:
+    """Read the files that ``alembic`` reads. The variable replaces one, and the other is in the working directory."""
+    named = Path(os.environ.get("ALEMBIC_CONFIG") or "alembic.ini")
+    if named.name == "pyproject.toml":
+        return Config("alembic.ini", toml_file=named)
+    return Config(named, toml_file="pyproject.toml")
 
 
 def _read_config(path: Path) -> Config:

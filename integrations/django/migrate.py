@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import coord
@@ -18,14 +19,17 @@ try:
 except ImportError as error:
     raise ImportError("coord.integrations.django needs Django: pip install django") from error
 
+logger = logging.getLogger("coord.django")
+
 
 def migrate_once(
     database: str = "default", *, lock: str | None = None, timeout: float | None = None, ttl: float = 30
 ) -> None:
     """Migrate the database like ``manage.py migrate``, in one process at a time. Returns when it is up to date.
 
-    If there are no unapplied migrations, no lock is taken and coord's server does not have to be reachable. Unlike
-    ``migrate``, it then sends neither ``pre_migrate`` nor ``post_migrate``.
+    If there are no unapplied migrations, it does not wait for the lock, and coord's server does not have to be
+    reachable. It then sends ``pre_migrate`` and ``post_migrate`` only if it gets the lock, and if no later release has
+    migrated the database.
 
     Args:
         database: The database's alias in ``settings.DATABASES``.
@@ -40,14 +44,45 @@ def migrate_once(
     """
     connection = connections[database]
     executor = MigrationExecutor(connection)
-    if not executor.migration_plan(executor.loader.graph.leaf_nodes()):
-        executor.check_replacements()  # like `migrate`, record a squashed migration whose parts are all applied
-        return
+    name = lock or f"migrations/{connection.settings_dict['HOST']}/{connection.settings_dict['NAME']}"
 
-    connection.close()  # a database or firewall may close it while this process waits
-    name = f"migrations/{connection.settings_dict['HOST']}/{connection.settings_dict['NAME']}"
-    with coord.lock(lock or name, timeout=timeout, ttl=ttl) as held:
-        call_command(_Migrate(held), database=database, interactive=False)
+    if _has_pending(executor):
+        connection.close()  # a database or firewall may close it while this process waits
+        held = coord.lock(name, timeout=timeout, ttl=ttl).acquire()
+    else:
+        executor.check_replacements()  # like `migrate`, record a squashed migration whose parts are all applied
+        try:
+            held = coord.lock(name, timeout=0, ttl=ttl).acquire()
+        except coord.LockTimeout:
+            return  # the holder runs the handlers
+        except coord.CoordError as error:  # a replica must be able to start without the server
+            logger.warning("no migration is pending, but the handlers of migrate were skipped: %s", error)
+            return
+
+    with held:
+        if later := _later_migration(MigrationExecutor(connection)):
+            logger.warning("the handlers of migrate were skipped: this release lacks the newest migration, %s", later)
+        else:
+            call_command(_Migrate(held), database=database, interactive=False)
+
+
+def _has_pending(executor: MigrationExecutor) -> bool:
+    return bool(executor.migration_plan(executor.loader.graph.leaf_nodes()))
+
+
+def _later_migration(executor: MigrationExecutor) -> str | None:
+    """Return the newest applied migration if a later release has applied it, and has left nothing to do."""
+    if _has_pending(executor) or not executor.recorder.has_table():
+        return None
+
+    newest = executor.recorder.migration_qs.order_by("pk").last()
+    if newest is None:
+        return None
+
+    # The files of squashed migrations may have been deleted.
+    files = executor.loader.disk_migrations
+    known = {*files, *(replaced for migration in files.values() for replaced in map(tuple, migration.replaces))}
+    return None if (newest.app, newest.name) in known else f"{newest.app}.{newest.name}"
 
 
 class _Migrate(migrate.Command):

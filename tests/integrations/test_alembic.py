@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 from alembic import command
-from alembic.config import Config
+from alembic.config import CommandLine, Config
 from alembic.util import CommandError
 
 from coord.integrations.alembic import _enabled_loggers, upgrade_once
@@ -120,3 +120,24 @@ def test_an_old_replica_starts_after_a_merge(tmp_path, coord_client, caplog):
         upgrade_once(config)
 
     assert "the database is at merge, which is newer than this application" in caplog.text
+
+
+@pytest.mark.parametrize("named", ["", "production/alembic.ini", "production/pyproject.toml"])
+def test_the_default_settings_are_those_of_the_alembic_command(named, tmp_path, coord_client, monkeypatch):
+    """Each of the four files names its folder, and env.py raises what it has read."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ALEMBIC_CONFIG", named)
+    for folder in (tmp_path, tmp_path / "production"):
+        folder.mkdir(exist_ok=True)
+        (folder / "alembic.ini").write_text(f"[alembic]\nscript_location = .\nini = {folder.name}")
+        (folder / "pyproject.toml").write_text(f"[tool.alembic]\ntoml = '{folder.name}'")
+    (tmp_path / "env.py").write_text(
+        "from alembic.context import config\n"
+        "raise LookupError(config.get_alembic_option('ini'), config.get_alembic_option('toml'))"
+    )
+
+    with pytest.raises(LookupError) as plain:
+        CommandLine().main(["upgrade", "head"])
+    with pytest.raises(LookupError) as ours:
+        upgrade_once()
+    assert ours.value.args == plain.value.args

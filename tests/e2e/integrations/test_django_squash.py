@@ -1,4 +1,4 @@
-"""`migrate_once` leaves the same database as Django's `migrate` when migrations are squashed."""
+"""`migrate_once` has the same effects as Django's `migrate` when migrations are squashed, or none is pending."""
 
 from __future__ import annotations
 
@@ -82,3 +82,33 @@ def squash(project: Project) -> list[object]:
 def test_works_like_migrate_when_migrations_are_squashed(tmp_path: Path) -> None:
     expected = squash(Project(tmp_path / "plain", "migrate"))
     assert squash(Project(tmp_path / "once", "migrate_once")) == expected
+
+
+HANDLER = """
+from pathlib import Path
+
+from django.db.models.signals import post_migrate
+
+post_migrate.connect(lambda **_: Path("handled").touch(), weak=False)
+"""
+
+
+def test_the_handlers_run_unless_a_later_release_has_migrated(tmp_path: Path, endpoint: str, client) -> None:
+    project = Project(tmp_path, "migrate_once")
+    (tmp_path / "shop" / "models.py").write_text(HANDLER)
+
+    def runs_handlers() -> bool:
+        (tmp_path / "handled").unlink(missing_ok=True)
+        project.deploy(endpoint)
+        return (tmp_path / "handled").exists()
+
+    project.write("create", [CREATE])
+    project.write("fee", [ADD_FEE], after=["create"])
+    assert runs_handlers()
+    assert runs_handlers(), "nothing is pending"
+
+    with client.lock("migrations//shop.db"):
+        assert not runs_handlers(), "another process is migrating"
+
+    (project.migrations / "fee.py").unlink()
+    assert not runs_handlers(), "this is the release before"
