@@ -284,3 +284,11 @@ def test_an_old_error_does_not_reset_a_later_round_with_the_same_number() -> Non
     assert other.n_waiting == 1
     late.reset(caught.value)
     assert other.n_waiting == 1
+
+
+@pytest.mark.parametrize("kind", ["barrier", "double_barrier"])
+def test_a_name_that_would_overflow_a_request_is_refused(kind: str, coord_client) -> None:
+    create = getattr(coord_client, kind)
+    assert create("x" * 4500, 2).parties == 2
+    with pytest.raises(UsageError, match="too long"):
+        create("x" * 4500, 100)
