@@ -168,7 +168,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return retry_while_leading(leader, lambda: self._writes.commit(leader, *writes)) is not None
 
 
-def _resume(entry: beat.ScheduleEntry, last_run: datetime, *, was_absent: bool) -> None:
+def _resume(entry: Any, last_run: datetime, *, was_absent: bool) -> None:
     """Give an entry the recorded time of its last run, in the form that its own clock has."""
     started = entry.last_run_at
 

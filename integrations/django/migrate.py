@@ -80,7 +80,7 @@ def _later_migration(executor: MigrationExecutor) -> str | None:
         return None
 
     # The files of squashed migrations may have been deleted.
-    files = executor.loader.disk_migrations
+    files = executor.loader.disk_migrations or {}
     known = {*files, *(replaced for migration in files.values() for replaced in map(tuple, migration.replaces))}
     return None if (newest.app, newest.name) in known else f"{newest.app}.{newest.name}"
 
