@@ -10,6 +10,7 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from datetime import date
 from typing import Annotated, Any
 
 import anyio
@@ -17,6 +18,7 @@ import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, Response
 from fastapi.responses import StreamingResponse
 from fastapi.testclient import TestClient
+from pydantic import AfterValidator
 
 import coord
 from coord.integrations.fastapi import Coord
@@ -231,3 +233,19 @@ def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client)
 
         finish.set()
         until(lambda: coord_client.lock("report").holder() is None, "the lock is released")
+
+
+@pytest.mark.parametrize(
+    ("declared", "spelling", "name"),
+    [(date, "2031-01-05T00:00:00", "2031-01-05"), (Annotated[str, AfterValidator(str.lower)], "Ann", "ann")],
+)
+def test_the_name_has_the_value_that_the_endpoint_receives(coord_client, declared, spelling, name):
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
+
+    @app.get("/{row}", dependencies=[Depends(coordinator.lock("rows/{row}"))])
+    def endpoint(row: declared):
+        return coord_client.lock(f"rows/{name}").locked()
+
+    with TestClient(app) as http:
+        assert http.get(f"/{spelling}").json() is True
