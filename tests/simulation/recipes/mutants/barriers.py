@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from coord._backend.watching import WatchTarget
 from coord._core.model import KeyValue, RangeResult
-from coord.ops import Attribute, Compare, Get, Relation, Txn, exists
+from coord.ops import Attribute, Compare, Get, Relation, Txn, exists, missing
 from coord.recipes._base.retry import Retrier
 from coord.recipes.barriers import barrier, double_barrier, latch
 from coord.recipes.barriers.barrier import ASKED, WAITING, Arrival, AsyncBarrier, BarrierState
@@ -36,6 +36,11 @@ def arrives_twice(stack: contextlib.ExitStack) -> None:
 @MUTANTS.enter("counts_down_twice", "a repeated count-down matches the next branch", "applied twice", build_latch)
 def counts_down_twice(stack: contextlib.ExitStack) -> None:
     swap(stack, latch, "write_by_value", write_again)
+
+
+@MUTANTS.enter("name_counts_twice", "a name counts whenever it arrives", "applied twice|the count is", build_latch)
+def name_counts_twice(stack: contextlib.ExitStack) -> None:
+    swap(stack, latch, "missing", lambda key: missing(b"none" if b"/arrived/" in key else key))
 
 
 # --- confirmations at a barrier
