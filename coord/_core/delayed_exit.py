@@ -1,10 +1,11 @@
-"""Delays SIGTERM's exit until the running jobs of asyncio workers have finished.
+"""Delays SIGTERM's exit until the running jobs of asyncio workers, and the runs of periodic jobs, have finished.
 
-The exit makes `asyncio.run` cancel all tasks, including the handlers and the tasks that those rely on. If a handler is
-running, the shutdown therefore has these steps:
+The exit makes `asyncio.run` cancel all tasks, including the handlers and the tasks that those rely on. If a handler or
+a periodic coroutine is running, the shutdown therefore has these steps:
 
 1. The workers are stopped. Leaders, periodic jobs and the task inside each worker's block are cancelled, as by Ctrl-C.
-   If they waited for the jobs, a supervisor could kill the process before they have cleaned up.
+   If they waited for the jobs, a supervisor could kill the process before they have cleaned up. A periodic job
+   passes that cancellation on to its function only later; see `coord._core.graceful`.
 2. The exit waits for all of them, each for a limited time. A task that reaches the end of such a block waits there. If
    it went on, step 3 would interrupt the cleanup around the block, or the program would end with another status.
 3. The exit is raised, and `asyncio.run` cancels all tasks. Those at the end of a block continue with that cancellation.
@@ -116,13 +117,14 @@ class _LastTask(asyncio.Task[None]):
 
 
 class Participant(Protocol):
-    """A background task of an asyncio client."""
+    """A background task of an asyncio client, or the ``run()`` of a periodic job."""
 
     def _prepare_for_exit(self, delayed: DelayedExit) -> None:
         """Take step 1, and tell `delayed` what to wait for."""
 
 
 participants: Final = weakref.WeakKeyDictionary[Participant, None]()
+_exits: Final = weakref.WeakSet[DelayedExit]()
 
 
 def delay_exit() -> None:
@@ -130,10 +132,18 @@ def delay_exit() -> None:
     exit_replacement.fill(_begin)
 
 
+async def await_delayed_exit() -> None:
+    """Wait for the exit of the running event loop, if it has been delayed; see `DelayedExit.await_cancellation`."""
+    for delayed in list(_exits):
+        if delayed.loop is asyncio.get_running_loop():
+            await delayed.await_cancellation()
+
+
 def _begin() -> None:
     delayed = DelayedExit()
     for participant in live_keys(participants):
         participant._prepare_for_exit(delayed)
 
-    if not delayed._pending:  # the workers have ended since the signal
+    if not delayed._pending:  # the work has ended since the signal
         raise_exit()
+    _exits.add(delayed)

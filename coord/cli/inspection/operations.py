@@ -50,7 +50,9 @@ def doctor(options: Options) -> None:
         output.line("Checked: the servers, locks, queues, jobs, configurations, instances, and what processes report.")
         output.line("These checks cannot detect a client without a lease, a frozen process, a hung leader, an election")
         output.line("without candidates, or a service without instances unless a caller reports it.")
-        output.line("Not checked: whether instances respond, and repeated crashes; see `coord history`.")
+        output.line(
+            "Not checked: whether instances respond, and repeated crashes outside of queued jobs; see `coord history`."
+        )
     else:
         show_findings(findings)
 

@@ -1,0 +1,132 @@
+"""``put(rerun=True)``. The simulation covers concurrency and lost responses.
+
+`sandbox` is an in-process server with a simulated clock. `mail_queue` opens the queue "mail" with a new client, and
+`drain` acknowledges the jobs that are ready, and returns their items. `refresh` puts an item with the key "k".
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+
+import pytest
+
+from coord import Job, Queue
+from coord.errors import QueueFull, UsageError
+from coord.recipes.queue.successor import RECHECK_SECONDS
+from tests.recipes.faults import lose_responses
+from tests.recipes.queue.helpers import APPLIED, ROOT, drain, mail_queue
+
+
+def refresh(mail: Queue, item: str, **options) -> str:
+    return mail.put(item, unique_key="k", rerun=True, **options)
+
+
+def interrupt(job: Job) -> None:
+    with contextlib.suppress(SystemExit), job:
+        raise SystemExit
+
+
+def test_a_job_that_has_not_started_gets_no_successor(sandbox):
+    mail = mail_queue(sandbox)
+
+    assert refresh(mail, "first") == refresh(mail, "second")
+    assert drain(mail) == ["first"]
+
+
+def test_rerun_needs_a_unique_key(sandbox):
+    with pytest.raises(UsageError, match="needs a unique_key"):
+        mail_queue(sandbox).put("item", rerun=True)
+
+
+def test_a_put_without_rerun_creates_no_successor(sandbox):
+    mail = mail_queue(sandbox)
+    first = refresh(mail, "first")
+
+    with mail.take():
+        assert mail.put("second", unique_key="k") == first
+    assert mail.empty()
+
+
+@pytest.mark.parametrize(
+    "give_back",
+    [lambda job: job.postpone(0), lambda job: job.nack(delay=0), interrupt, lambda job: job.release()],
+    ids=["postponed", "failed", "interrupted", "crashed"],
+)
+def test_a_job_that_may_have_saved_its_place_gets_a_successor(sandbox, give_back):
+    mail = mail_queue(sandbox)
+    refresh(mail, "first")
+    give_back(mail.take())
+
+    assert refresh(mail, "second") == refresh(mail, "third")
+    sandbox.clock.advance(1)
+    assert drain(mail) == ["first", "second"]
+    assert not sandbox.server.keys(ROOT + b"unique/")
+
+
+def test_a_successor_waits_for_a_long_predecessor(sandbox):
+    mail = mail_queue(sandbox)
+    refresh(mail, "first")
+
+    with mail.take():
+        refresh(mail, "second")
+        for _ in range(3):
+            sandbox.clock.advance(RECHECK_SECONDS + 1)
+            assert drain(mail) == []
+    assert drain(mail) == ["second"]
+
+
+def test_a_successor_that_is_not_woken_keeps_its_key_and_starts_later(sandbox):
+    """The predecessor dies by losing its consumer, which wakes no successor."""
+    mail = mail_queue(sandbox, max_attempts=1)
+    first = refresh(mail, "first")
+    job = mail.take()
+    second = refresh(mail, "second")
+    job.release()
+    assert drain(mail) == []
+
+    assert mail.put("third", unique_key="k") == second
+    assert not mail.revive(first)
+    sandbox.clock.advance(RECHECK_SECONDS + 1)
+    assert drain(mail) == ["second"]
+
+
+def test_a_successor_is_woken_after_a_lost_response(sandbox):
+    mail = mail_queue(sandbox)
+    refresh(mail, "first")
+
+    with mail.take():
+        refresh(mail, "second")
+        lose_responses(sandbox.clients[0], APPLIED)
+    assert drain(mail) == ["second"]
+
+
+def test_a_successor_keeps_its_delay_and_priority(sandbox):
+    mail = mail_queue(sandbox)
+    refresh(mail, "first")
+
+    with mail.take():
+        due = time.time() + 30
+        second = refresh(mail, "second", delay=30, priority=7)
+
+    info = mail.job(second)
+    assert (info.due_at, info.priority) == (pytest.approx(due, abs=0.01), 7)
+    assert drain(mail) == []
+    sandbox.clock.advance(31)
+    assert drain(mail) == ["second"]
+
+
+def test_a_successor_needs_and_takes_no_space(sandbox):
+    mail = mail_queue(sandbox, maxsize=1)
+    refresh(mail, "first")
+
+    with mail.take():
+        other = mail.put("other")
+        refresh(mail, "second", timeout=0)  # although the queue is full
+
+        mail.discard(other)
+        assert not mail.full()
+        mail.put("other", timeout=0)
+        with pytest.raises(QueueFull):
+            mail.put("one too many", timeout=0)
+    assert drain(mail) == ["other", "second"]
