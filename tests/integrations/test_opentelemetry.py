@@ -104,3 +104,29 @@ def test_it_can_be_instrumented_again(tracer, spans):
     with coord.connect("memory://") as client:
         client.put("k", "v")
     assert spans.get_finished_spans() == ()
+
+
+def test_a_trace_follows_a_job(tracer, spans):
+    """The first attempt fails with a message that quotes the item. The other job is enqueued outside a trace."""
+
+    def handle(job):
+        with tracer.start_as_current_span("work"):
+            pass
+        if job.item == "xyzzy" and job.attempts == 1:
+            raise ValueError(job.item)
+
+    with coord.connect("memory://") as client:
+        mail = client.queue("mail", backoff=0)
+        with tracer.start_as_current_span("request") as request:
+            job_id = mail.put("xyzzy")
+        mail.put("other")
+        with tracer.start_as_current_span("startup"), mail.consume(handle).start():
+            mail.join()
+
+    finished = spans.get_finished_spans()
+    failed, retried, other = [span for span in finished if span.name == "process mail"]
+    assert failed.parent.span_id == retried.parent.span_id == request.context.span_id
+    assert other.parent is None
+    assert (failed.attributes["messaging.message.id"], failed.attributes["error.type"]) == (job_id, "ValueError")
+    assert "xyzzy" not in failed.to_json()
+    assert next(span for span in finished if span.name == "work").parent.span_id == failed.context.span_id

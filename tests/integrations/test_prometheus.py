@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 
 import coord
 from coord.errors import LeaseLost
-from coord.integrations.prometheus import install, targets, write_targets
+from coord.integrations.prometheus import JobCollector, install, targets, write_targets
 from tests.support.servers import ROOT
 from tests.support.waiting import PATIENCE, until
 
@@ -135,3 +135,26 @@ def test_the_file_follows_the_registry(tmp_path):
     # Closing the client has ended `write_targets`.
     writer.join(PATIENCE)
     assert not writer.is_alive()
+
+
+def test_the_job_collector_reads_queues_and_periodic_jobs(client, registry):
+    registry.register(JobCollector(queues=["mail", "mail"], periodic_jobs=["cleanup"], client=client))
+    mail = client.queue("mail")
+    mail.put_many(["a", "b", "c"])
+    mail.take().nack(retry=False)
+
+    def last_run(outcome):
+        labels = {"name": "cleanup", "outcome": outcome}
+        return registry.get_sample_value("coord_periodic_job_last_run_timestamp_seconds", labels)
+
+    with client.every("50ms", name="cleanup").start(lambda: None):
+        until(lambda: last_run("done"), "a run is reported")
+    assert last_run("failed") == 0
+
+    [jobs] = [metric for metric in registry.collect() if metric.name == "coord_queue_jobs"]
+    counts = [(sample.labels["state"], sample.value) for sample in jobs.samples]
+    assert counts == [("ready", 2), ("taken", 0), ("delayed", 0), ("dead", 1)]
+    assert registry.get_sample_value("coord_job_collector_up") == 1
+
+    client.close()
+    assert registry.get_sample_value("coord_job_collector_up") == 0
