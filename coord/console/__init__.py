@@ -15,8 +15,10 @@ The data of one user::
 
     account       the clients, the samples of the charts, and everything below
     feed          the watch of all keys that the user may read
+    key_ranges    the ranges of those keys
     lock_index    the lock graph, which the watch keeps up to date
     lost_services the services whose last instance the watch saw being lost
+    service_summaries  the registered instances, grouped by service
     cache         shares reads between tabs, and keeps slow ones from delaying pages
     replays       the histories that the user has opened
     past          the part of such a history that a page shows
@@ -29,7 +31,9 @@ What a user sees::
 Presentation::
 
     formatting    template filters, and URL parameters
-    times         parses times, and formats the time between two events
+    escaping      shows stored text so that different names and values look different
+    long_keys     abbreviates keys that are too long for a URL
+    times         the times in links, and the time between two events
     charts        the geometry of line charts and of the wait graph
     timeline      the geometry of a lock's timeline
     commands      the command line that a dialog shows

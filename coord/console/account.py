@@ -15,8 +15,8 @@ from typing import Any, Final
 from coord import Client, aio
 from coord.console.cache import ReadCache
 from coord.console.charts import Sample
+from coord.console.escaping import message
 from coord.console.feed import Feed
-from coord.console.masking import clip
 from coord.console.replays import Replays
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied, RequestRefused, Unsupported, UsageError
 from coord.types import Header, Inventory, ProcessInfo, ServerStatus
@@ -58,7 +58,7 @@ class Account:
 
         self.pages: dict[Hashable, tuple[dict[str, Any], float]] = {}
         self.cache = ReadCache()
-        self.feed = Feed(self.client, user)
+        self.feed = Feed(self.client, user, on_new_permissions=self.cache.clear)
         self.replays = Replays(self.client, self.feed, replay_turn)
 
         self.status = ServerStatus(Header())
@@ -78,7 +78,7 @@ class Account:
         error = self._error or self.feed.error
         if error is None or isinstance(error, AuthenticationFailed | PermissionDenied):
             return None  # the page itself reports these
-        return f"The cluster is unreachable: {clip(error, 200)}. See the Cluster page."
+        return f"The cluster is unreachable: {message(error, 200)}. See the Cluster page."
 
     async def ready(self) -> None:
         """Wait until the watch has started.

@@ -7,7 +7,7 @@ import json
 import os
 import secrets
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -20,12 +20,14 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from starlette.types import Receive, Scope, Send
 
 from coord import Client, Tls
+from coord._core.config_schemas import SCHEMAS
 from coord.console import charts, times
 from coord.console.account import Account, Accounts
 from coord.console.cache import PATIENCE
 from coord.console.commands import connection_options, endpoints_of
+from coord.console.escaping import clip, message
 from coord.console.formatting import FILTERS, decode_params, encode_params
-from coord.console.masking import MASK, Values, clip
+from coord.console.masking import MASK, Values
 from coord.console.page import Action, PageRequest, View, audit_log
 from coord.console.pages import cluster, config, history, keys, locks, overview, queues, services
 from coord.console.security import (
@@ -48,6 +50,7 @@ from coord.errors import (
     RequestRefused,
     UsageError,
 )
+from coord.recipes._base.history.actions import acting_user
 
 _SECTIONS: Final = (overview, history, services, locks, queues, config, keys, cluster)
 VIEWS: Final[dict[str, View]] = {path: view for section in _SECTIONS for path, view in section.VIEWS.items()}
@@ -209,8 +212,11 @@ class Console:
         if path == "login" and matches(form.get("token", ""), self.token):
             return await self._admit(request, _own_page(form.get("next", "")))
 
-        if not matches(form.pop("csrf", ""), session.csrf):
-            return PlainTextResponse("The CSRF token is missing or invalid. Reload the page.", 403)
+        # A login in another tab replaces the CSRF token. Logging out must work nevertheless. So must logging in, if
+        # the browser has sent an Origin, which `refusal` has checked.
+        is_exempt = path == "logout" or (path == "login" and "origin" in request.headers)
+        if not matches(form.pop("csrf", ""), session.csrf) and not is_exempt:
+            return PlainTextResponse("This page is out of date, so nothing was changed. Open it again.", 403)
 
         # Dialogs and the "Show values" form send further parameters as a query string in the hidden field `state`.
         # The parameter `next` is the page to return to after a login or "Show values".
@@ -249,13 +255,28 @@ class Console:
             if session.account.user:
                 audit_log.info("%r from %s: logged in with the certificate", session.account.user, _peer(request))
 
+        # An open page names its user. If another tab has switched to a different one, 401 makes it reload.
+        viewer = _viewer(session)
+        if request.headers.get("x-viewer", viewer) != viewer:
+            return PlainTextResponse("Another user has logged in.", 401)
+
+        if path in ACTIONS:
+            await session.account.ready()  # the schemas and permissions are known from here on
+        elif path in VIEWS:
+            await session.account.feed.started.wait()
+
         page = PageRequest(
             account=session.account,
             params=params,
             base=_base(request),
             path=path,
             peer=_peer(request),
-            values=Values(session.account.feed.schemas, shown=session.show_values, revealed=session.revealed),
+            values=Values(
+                session.account.feed.schemas,
+                shown=session.show_values,
+                revealed=session.revealed,
+                all_schemas=session.account.feed.reads(SCHEMAS),
+            ),
             is_refresh="x-refresh" in request.headers,
         )
 
@@ -263,7 +284,6 @@ class Console:
             _set_visibility(session, page)
             return self._redirect(request, session, session.target)
         if path in ACTIONS:
-            await session.account.ready()  # the schemas are known from here on
             return await self._act(request, session, page, ACTIONS[path])
         if path not in VIEWS:
             return self._error(request, session, 404, "There is no such page.")
@@ -294,8 +314,8 @@ class Console:
                 raise
 
             variables, data_time = last_data
-            problem = account.problem or f"The cluster did not respond: {clip(error, 200)}."
-            return render(stale=problem, data_time=data_time, **variables)
+            problem = account.problem or f"The cluster did not respond: {message(error, 200)}."
+            return render(stale=problem, now=data_time, **variables)
 
         account.keep_page(key, variables | {"counts": counts})
         return render(stale=account.problem or "", counts=counts, **variables)
@@ -397,14 +417,14 @@ class Console:
             return await self._show_dialog(request, session, page, action)
 
         try:
-            message = await action.apply(page)
+            outcome = await _apply(action.apply, page)
         except CoordError as error:
-            audit_log.warning("%s from %s: %s failed: %r", page.author, page.peer, page.path, clip(error, 500))
+            audit_log.warning("%s from %s: %s failed: %r", page.author, page.peer, page.path, message(error, 500))
             raise
 
-        audit_log.info("%s from %s: %s", page.author, page.peer, json.dumps(message, ensure_ascii=False))
+        audit_log.info("%s from %s: %s", page.author, page.peer, json.dumps(outcome, ensure_ascii=False))
         page.account.ticks += 1  # expires cached results
-        return PlainTextResponse(message.encode("utf-8", "backslashreplace"))
+        return PlainTextResponse(outcome.encode("utf-8", "backslashreplace"))
 
     async def _show_dialog(
         self, request: Request, session: BrowserSession, page: PageRequest, action: Action
@@ -432,6 +452,7 @@ class Console:
         return self._render(request, template, status, session=session, error=error, status_code=status)
 
     def _render(self, request: Request, template: str, status: int = 200, /, **variables: Any) -> Response:
+        variables.setdefault("now", time.time())  # for a stale page, the time of its data
         html = self._templates[template].render(
             base=_base(request), path=_path(request), write=self._write, namespace=self._namespace, **variables
         )
@@ -446,8 +467,23 @@ def _compile_templates() -> dict[str, jinja2.Template]:
         loader=loader, autoescape=True, trim_blocks=True, lstrip_blocks=True, auto_reload=False
     )
     environment.filters.update(FILTERS)
-    environment.globals.update(MASK=MASK, charts=charts, times=times)
+    environment.globals.update(MASK=MASK, viewer=_viewer, charts=charts, times=times)
     return {name: environment.get_template(name) for name in environment.list_templates()}
+
+
+async def _apply(apply: Callable[[PageRequest], Awaitable[str]], page: PageRequest) -> str:
+    """Make a change, so that the records in the store name the same author as the audit log."""
+
+    async def run() -> str:
+        acting_user.set(page.author)
+        return await apply(page)
+
+    return await asyncio.create_task(run(), name=page.author_without_user)  # a drain records the name of its task
+
+
+def _viewer(session: BrowserSession) -> str:
+    """Return the user of a session in a form that fits into a header."""
+    return encode_params({"user": session.account.user if session.account else None})
 
 
 def _set_visibility(session: BrowserSession, page: PageRequest) -> None:
@@ -458,7 +494,7 @@ def _set_visibility(session: BrowserSession, page: PageRequest) -> None:
             session.revealed |= {key}
         else:
             session.revealed -= {key}
-        subject = f"the secret in {clip(key, 500)!r}"
+        subject = f"the secret in '{clip(key, 500)}'"
     else:
         session.show_values = show
         session.revealed = frozenset()

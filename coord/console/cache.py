@@ -86,6 +86,10 @@ class ReadCache:
         entry.finished = time.monotonic()
         entry.duration = entry.finished - started
 
+    def clear(self) -> None:
+        """Forget all results, including those of the reads in progress."""
+        self._entries.clear()
+
     async def close(self) -> None:
         """Cancel the reads in progress."""
         for task in self._tasks:

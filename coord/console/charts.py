@@ -6,16 +6,16 @@ import itertools
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from coord.console.formatting import who
-from coord.types import Contender, LockState
+from coord.console.formatting import host_and_pid, who
+from coord.types import Contender, LockState, ProcessInfo
 
 NODE_WIDTH: Final = 210
 NODE_HEIGHT: Final = 46
-_COLUMN: Final = NODE_WIDTH + 150
+_COLUMN: Final = NODE_WIDTH + 260
 _ROW_GAP: Final = 16
 _ROW: Final = NODE_HEIGHT + _ROW_GAP
 _TREE_GAP: Final = 8  # above and below each tree of waiters
@@ -107,7 +107,9 @@ class _Arrow(NamedTuple):
     deadlocked: bool
 
 
-def wait_diagram(locks: Iterable[LockState], deadlocked: Collection[bytes]) -> WaitDiagram:
+def wait_diagram(
+    locks: Iterable[LockState], deadlocked: Collection[bytes], processes: Mapping[int, ProcessInfo]
+) -> WaitDiagram:
     """Lay out the first contended locks. `deadlocked` has the keys of the waiters that are part of a cycle."""
     nodes: dict[str, Node] = {}
     arrows: list[_Arrow] = []
@@ -115,8 +117,16 @@ def wait_diagram(locks: Iterable[LockState], deadlocked: Collection[bytes]) -> W
     def add(contender: Contender) -> str:
         """Create the node of a contender's owner, unless it exists, and return its name."""
         owner = contender.owner
-        name = str(owner) if owner.host else f"{contender.lease:x}"
-        node = nodes.setdefault(name, Node(title=who(contender), detail=owner.task or f"lease {contender.lease:x}"))
+        if owner.host:
+            name = f"{owner} {owner.scope}"  # two containers can have the same host name and PID
+        elif owner.raw:
+            name = contender.key.hex()  # nothing shows which candidates with values of their own share a thread
+        else:
+            name = f"{contender.lease:x}"
+
+        process = processes.get(contender.lease)
+        detail = owner.task or (host_and_pid(process) if process else f"lease {contender.lease:x}")
+        node = nodes.setdefault(name, Node(title=who(contender), detail=detail))
         node.deadlocked |= contender.key in deadlocked
         return name
 
@@ -193,7 +203,7 @@ def _edge(source: Node, target: Node, lock: str, deadlocked: bool) -> Edge:
         x2 = target.x - 2
         y2 = target.y + NODE_HEIGHT / 2
         path = f"M{x1},{y1} H{x2 - 50} C{x2 - 20},{y1} {x2 - 40},{y2} {x2 - 8},{y2} H{x2}"
-        return Edge(lock=lock, deadlocked=deadlocked, path=path, label_x=x1 + 62, label_y=y1 - 7)
+        return Edge(lock=lock, deadlocked=deadlocked, path=path, label_x=x1 + 118, label_y=y1 - 7)
 
     # An arrow that leads back, such as the one that closes a cycle, runs above both nodes: up (V), across (H)
     # and down, with rounded corners (q).

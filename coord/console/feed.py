@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
 from coord import aio
 from coord._core.config_schemas import SCHEMAS, SchemaIndex
+from coord._core.keys import as_text, prefix_end
 from coord.console.cache import PATIENCE
+from coord.console.escaping import clip
+from coord.console.key_ranges import EVERYTHING, KeyRange, covers, without_overlaps
 from coord.console.lock_index import LockIndex
+from coord.console.long_keys import abbreviate
 from coord.console.lost_services import LostServices
-from coord.console.masking import as_text, clip
 from coord.console.permissions import WriteAccess
 from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
 from coord.types import Access, EventKind, WatchEvent
@@ -26,18 +30,12 @@ _BACKFILL: Final = 200  # revisions to replay, so that a new console has somethi
 _MAX_DEPARTURES: Final = 200
 _MAX_RECIPE_NAME: Final = 24
 _MAX_KEY: Final = 2000
-_MAX_VALUE: Final = 1000
 _PERMISSION_INTERVAL: Final = 2.0
-
-KeyRange = tuple[bytes, bytes]
-"""A start key and a range end, as in etcd: an empty end means a single key, and a zero byte means no upper bound."""
-
-_EVERYTHING: Final = (b"\0", b"\0")
 
 
 @dataclass(frozen=True, slots=True)
 class TailEvent:
-    """A change of a key, with the beginning of its value. `time` is 0 if it happened before the watch began."""
+    """A change of a key, with the key and the value abbreviated. `time` is 0 if it was before the watch began."""
 
     revision: int
     time: float
@@ -59,6 +57,8 @@ class Departure:
 class Feed:
     """Follows every key that the user may read.
 
+    `on_new_permissions` is called whenever those keys change.
+
     Attributes:
         revision: The latest revision that was seen.
         total: The number of events so far.
@@ -68,7 +68,8 @@ class Feed:
         error: The reason why the watch is not running.
     """
 
-    def __init__(self, client: aio.Client, user: str | None) -> None:
+    def __init__(self, client: aio.Client, user: str | None, on_new_permissions: Callable[[], None]) -> None:
+        self._on_new_permissions = on_new_permissions
         self._client = client
         self._user = user
         self._versions: Counter[bytes] = Counter()  # the number of events, by recipe
@@ -81,7 +82,7 @@ class Feed:
         self.lost_services = LostServices(client)
 
         self.started = asyncio.Event()
-        self.ranges: list[KeyRange] = [_EVERYTHING]
+        self.ranges: list[KeyRange] = [EVERYTHING]
         self.writable = WriteAccess()
         self.revision = 0
         self.total = 0
@@ -91,7 +92,11 @@ class Feed:
     @property
     def restricted(self) -> bool:
         """Whether the user may read only some keys."""
-        return self.ranges != [_EVERYTHING]
+        return self.ranges != [EVERYTHING]
+
+    def reads(self, prefix: bytes) -> bool:
+        """Return whether the user may read all keys with this prefix."""
+        return not self.restricted or covers(self.ranges, prefix, prefix_end(prefix))
 
     def version(self, *recipes: bytes) -> int:
         """Return a number that changes with every event below ``coord/<recipe>/``."""
@@ -110,7 +115,7 @@ class Feed:
             except* CoordError as group:
                 self.error = _first_error(group)
                 if isinstance(self.error, AuthenticationFailed | PermissionDenied):
-                    self.ranges = []
+                    self._set_ranges([])
                 self.started.set()
                 await asyncio.sleep(1)
 
@@ -122,7 +127,8 @@ class Feed:
 
     async def _follow(self, backfill: int) -> None:
         """Watch the readable keys, beginning `backfill` revisions ago, until an error occurs."""
-        self.ranges = await self._readable()
+        self._set_ranges(await self._readable())
+        self._forget_unreadable()
 
         # Any read returns the current revision, but it must be of a key that the user may read.
         readable_key, _ = self.ranges[0]
@@ -144,6 +150,20 @@ class Feed:
             scan = group.create_task(self.locks.scan(self.ranges))
             await asyncio.wait([scan], timeout=PATIENCE)
             self.started.set()
+
+    def _set_ranges(self, ranges: list[KeyRange]) -> None:
+        if ranges != self.ranges:
+            self.ranges = ranges
+            self._on_new_permissions()
+
+    def _forget_unreadable(self) -> None:
+        """Drop what earlier watches have collected from keys that the user may no longer read."""
+        readable = (event for event in self.tail if covers(self.ranges, event.key, event.key + b"\0"))
+        self.tail = deque(readable, maxlen=TAIL_LENGTH)
+
+        if not self.reads(SERVICES):
+            self.departures.clear()
+            self.lost_services = LostServices(self._client)
 
     async def _read_schemas(self) -> None:
         """Read the published schemas, as far as they lie in the readable ranges."""
@@ -182,7 +202,7 @@ class Feed:
         namespace = self._client.namespace
         if self._user is None or "root" in (roles := await auth.user_roles(self._user)):
             self.writable = WriteAccess()
-            return [_EVERYTHING]
+            return [EVERYTHING]
 
         permissions = [granted for role in roles for granted in await auth.permissions(role)]
         self.writable = WriteAccess(namespace, tuple(permissions))
@@ -198,7 +218,7 @@ class Feed:
             begins_before_namespace = start <= (namespace or b"\0")
             ends_after_namespace = end == b"\0" or (namespace and end > namespace + b"\xff")
             if begins_before_namespace and ends_after_namespace:
-                return [_EVERYTHING]
+                return [EVERYTHING]
 
             # Any other range counts only if it begins inside the namespace. It is cut off at the namespace's end.
             if start.startswith(namespace):
@@ -208,7 +228,7 @@ class Feed:
 
         if not ranges:
             raise PermissionDenied(f"user {self._user!r} has no read permission")
-        return sorted(ranges)
+        return without_overlaps(ranges)
 
     async def _watch(self, start: bytes, end: bytes, revision: int) -> None:
         """Record the events of one `KeyRange`, beginning at `revision`, until the watch fails."""
@@ -232,8 +252,8 @@ class Feed:
                 revision=item.mod_revision,
                 time=now,
                 kind=event.kind.value,
-                key=item.key[:_MAX_KEY],
-                value=item.value[:_MAX_VALUE],
+                key=abbreviate(item.key),
+                value=abbreviate(item.value),
             )
         )
 
@@ -253,8 +273,8 @@ class Feed:
         quoted_service, _, instance = as_text(event.item.key[len(SERVICES) : _MAX_KEY]).partition("/")
         service = unquote(quoted_service)
 
-        self.lost_services.forget(service)
         if event.kind is not EventKind.DELETE:
+            self.lost_services.recheck(service)
             return
 
         stored = event.previous.value if event.previous else b""
@@ -262,8 +282,8 @@ class Feed:
         clean = b'"state":"leaving"' in stored
         self.departures.appendleft(Departure(service=service, id=clip(instance), time=now, clean=clean))
 
-        if now and not clean:  # an event of the backfill may be of any age
-            self.lost_services.add(service, instance, stored, now)
+        if now:  # an event of the backfill may be of any age
+            self.lost_services.add(service, instance, stored, now, clean=clean)
 
 
 def _first_error(group: ExceptionGroup[CoordError]) -> CoordError | None:

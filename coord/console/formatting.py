@@ -11,7 +11,11 @@ from urllib.parse import parse_qsl, urlencode
 
 from markupsafe import Markup, escape
 
-from coord.console.masking import address, clip
+from coord._core.keys import as_text
+from coord._core.redaction import with_masked_password
+from coord.console.escaping import clip, is_long, message, to_bytes
+from coord.console.long_keys import abbreviate
+from coord.console.masking import MASK, address
 from coord.types import Contender, JobFailure, OwnerInfo, ProcessInfo
 
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
@@ -29,22 +33,26 @@ def decode_params(query: str | bytes) -> dict[str, str]:
     return dict(parse_qsl(text, keep_blank_values=True, errors="surrogateescape"))
 
 
-def to_bytes(value: object) -> bytes:
-    """Return the bytes that a parameter encodes."""
-    if isinstance(value, bytes):
-        return value
-    try:
-        return str(value).encode("utf-8", "surrogateescape")
-    except UnicodeEncodeError:  # JSON can contain any surrogate
-        return str(value).encode("utf-8", "backslashreplace")
-
-
 def duration(seconds: float) -> str:
     """Format a duration in the largest unit that gives a value of at least 2."""
     for length, unit in _UNITS:
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"
     return f"{seconds:.0f} s"
+
+
+def exact_duration(seconds: float) -> str:
+    """Format a duration to the second, or below a minute to a tenth of a second."""
+    if seconds < 60:
+        return f"{seconds:.1f} s"
+
+    parts = []
+    rest = round(seconds)
+    for length, unit in (*_UNITS, (1, "s")):
+        count, rest = divmod(rest, length)
+        if count:
+            parts.append(f"{count} {unit}")
+    return " ".join(parts)
 
 
 def schedule(text: str) -> str:
@@ -65,12 +73,12 @@ def labelled(row: Markup, columns: Sequence[str]) -> Markup:
     return Markup(re.sub("<td", lambda _: f'<td data-label="{next(labels, "")}"', row))
 
 
-def since(timestamp: float) -> Markup:
-    """Format the time that has passed since a Unix time, with the absolute time as its tooltip."""
+def since(timestamp: float, now: float) -> Markup:
+    """Format the time from a Unix time until `now`, with the absolute time as its tooltip."""
     if not 0 < timestamp < _YEAR_3000:
         return when(None)
 
-    elapsed = max(0.0, time.time() - timestamp)  # the other host's clock may be ahead
+    elapsed = max(0.0, now - timestamp)  # the other host's clock may be ahead
     return _with_exact_time(duration(elapsed), timestamp)
 
 
@@ -90,8 +98,12 @@ def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
 
 
 def _with_exact_time(text: str, timestamp: float) -> Markup:
-    exact = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(timestamp))
-    return Markup('<time title="{}">{}</time>').format(exact, text)
+    return Markup('<time title="{}">{}</time>').format(format_time(timestamp), text)
+
+
+def format_time(timestamp: float) -> str:
+    """Format a Unix time with its date and the local time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(timestamp))
 
 
 def size(count: float) -> str:
@@ -128,7 +140,7 @@ def who(contender: Contender) -> str:
 def sentence(text: str, limit: int = 400) -> str:
     """Format a text from the history. It may quote a leader's value, which can be an address with a password."""
     words = text.split(" ")[:limit]
-    return clip(" ".join(address(word, limit) for word in words), limit)
+    return message(" ".join(with_masked_password(word, MASK) for word in words), limit)
 
 
 def pretty(text: str) -> str:
@@ -144,18 +156,23 @@ def pretty(text: str) -> str:
             return text
 
         # Indenting a deeply nested value multiplies its size.
-        return clip(json.dumps(parsed, indent=2, ensure_ascii=False), 10 * len(text))
+        return message(json.dumps(parsed, indent=2, ensure_ascii=False), 10 * len(text))
     except (ValueError, RecursionError):
         return text
 
 
 FILTERS: Final[dict[str, Any]] = {
+    "abbreviate": abbreviate,
     "address": address,
+    "as_text": as_text,
     "clip": clip,
     "duration": duration,
+    "format_time": format_time,
     "hex": "{:x}".format,
     "host_and_pid": host_and_pid,
+    "is_long": is_long,
     "labelled": labelled,
+    "message": message,
     "number": "{:,}".format,
     "params": encode_params,
     "plural": plural,

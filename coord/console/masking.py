@@ -8,12 +8,14 @@ from typing import Final
 
 from coord._core.config_schemas import SchemaIndex
 from coord._core.redaction import with_masked_password
+from coord.console.escaping import checksum, clip, escape, message, to_bytes
 
 MASK: Final = "••••••••"
 
 _EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
 _FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
 _CONTEXT: Final = 20
+_MAX_PLAIN: Final = 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,16 +26,18 @@ class Values:
         schemas: The published schemas.
         shown: Whether "Show values" is on.
         revealed: The keys with secrets that the viewer has asked for.
+        all_schemas: Whether the user may read all published schemas.
     """
 
     schemas: SchemaIndex
     shown: bool = False
     revealed: frozenset[bytes] = frozenset()
+    all_schemas: bool = True
 
-    def text(self, value: object, limit: int = 200) -> str:
-        """Format a payload, metadata or a message."""
+    def text(self, value: object, limit: int | None = 200, *, multiline: bool = False) -> str:
+        """Format a payload or metadata."""
         if self.shown or value in ("", b""):
-            return clip(value, limit)
+            return clip(value, limit, multiline=multiline)
         return MASK
 
     def error(self, text: str, limit: int = 500, *, raised: bool = True) -> str:
@@ -41,12 +45,12 @@ class Values:
 
         If `raised` is false, the text does not come from an exception, so all of it is treated as a value.
         """
-        if self.shown or not raised:
-            return self.text(text, limit)
+        if self.shown or not text:
+            return message(text, limit)
 
         match = _EXCEPTION_TYPE.match(text)
-        if match is None:
-            return self.text(text, limit)
+        if match is None or not raised:
+            return MASK
 
         exception_type = match[0]
         if exception_type == text:  # there is no message
@@ -56,36 +60,52 @@ class Values:
     def traceback(self, text: str, limit: int = 5000) -> str:
         """Format a traceback. Its messages and source lines are values; the locations of its frames are not."""
         if self.shown:
-            return clip(text, limit)
+            return message(text, limit)
         frames = _FRAME.findall(text[:limit])
-        return clip("\n".join(frames), limit)
+        return message("\n".join(frames), limit)
 
-    def stored(self, key: bytes, value: str | bytes, limit: int = 200) -> str:
+    def stored(self, key: bytes, value: str | bytes, limit: int | None = 200, *, multiline: bool = False) -> str:
         """Format the value of a key or of a configuration field."""
-        return clip(value, limit) if self.shows(key, value) else MASK
+        return clip(value, limit, multiline=multiline) if self.shows(key, value) else MASK
 
-    def change(self, key: bytes, before: str | None, after: str | None, limit: int) -> tuple[str | None, str | None]:
-        """Format the old and new value of a key; None stays None. Of long values, the part that differs is kept."""
+    def change(
+        self, key: bytes, before: str | None, after: str | None, limit: int, *, review: bool = False
+    ) -> tuple[str | None, str | None]:
+        """Format the old and new value of a key; None stays None. Of long values, the part that differs is kept.
+
+        For a `review`, all of that part of the new value is kept, even beyond `limit`.
+        """
         common_prefix = 0
         common_suffix = 0
         if before and after and max(len(before), len(after)) > limit:
             common_prefix = _common_length(before, after)
             common_suffix = _common_length(before[common_prefix:][::-1], after[common_prefix:][::-1])
 
-        def show(text: str | None) -> str | None:
+        def show(text: str | None, *, whole: bool) -> str | None:
             if text is None:
                 return None
             if not self.shows(key, text):
                 return MASK
-            return _excerpt(text, common_prefix, len(text) - common_suffix, limit)
+            return _excerpt(text, common_prefix, len(text) - common_suffix, len(text) if whole else limit)
 
-        return show(before), show(after)
+        return show(before, whole=False), show(after, whole=review)
 
     def shows(self, key: bytes, value: str | bytes) -> bool:
         """Return whether the value of a key may be sent."""
-        if self.schemas.is_secret(key):
+        if self.may_be_secret(key):
             return self.shown and key in self.revealed
-        return self.shown or not value or self.schemas.is_plain(key, clip(value))
+        return self.shown or not value or self.schemas.is_plain(key, clip(value, _MAX_PLAIN))
+
+    def may_be_secret(self, key: bytes) -> bool:
+        """Return whether a schema marks a key as secret, or one that the user may not read could do so."""
+        if self.schemas.is_secret(key):
+            return True
+        if self.all_schemas:
+            return False
+
+        if key.startswith(b"coord/"):  # of coord's own keys, only the history of a configuration has its values
+            return key.startswith(b"coord/config/")
+        return b"/" in key and not self.schemas.knows(key)  # a field is always below a prefix
 
 
 def _common_length(first: str, second: str) -> int:
@@ -102,9 +122,9 @@ def _excerpt(text: str, start: int, end: int, limit: int) -> str:
     end += _CONTEXT
     part = text[start:end]
     if len(part) > limit:
-        part = f"{part[: limit // 2]}…{part[-limit // 2 :]}"
+        part = f"{part[: limit // 2]}… #{checksum(to_bytes(text))} …{part[-limit // 2 :]}"
 
-    part = part.replace("\r", "␍")  # makes a changed line ending visible
+    part = escape(part, multiline=True)
     if start > 0:
         part = "…" + part
     if end < len(text):
@@ -114,21 +134,5 @@ def _excerpt(text: str, start: int, end: int, limit: int) -> str:
 
 def address(value: str | bytes, limit: int = 120) -> str:
     """Format an address or a URL without its password."""
-    return clip(with_masked_password(as_text(value), MASK), limit)
-
-
-def clip(value: object, limit: int = 120) -> str:
-    """Shorten a value for display."""
-    if isinstance(value, bytes):
-        text = as_text(value[: limit * 4 + 4])  # a character has at most four bytes
-    else:
-        text = str(value)
-
-    if len(text) <= limit:
-        return text
-    return text[:limit] + "…"
-
-
-def as_text(value: str | bytes) -> str:
-    """Decode a key or value. Bytes that are not UTF-8 become escape sequences."""
-    return value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")
+    text = to_bytes(value).decode("utf-8", "surrogateescape")
+    return clip(with_masked_password(text, MASK), limit)

@@ -11,8 +11,9 @@ from typing import Any, Final, Generic, TypeVar
 from coord import aio
 from coord.console.account import Account
 from coord.console.commands import Command
-from coord.console.formatting import encode_params, to_bytes
-from coord.console.masking import Values, clip
+from coord.console.escaping import clip, to_bytes
+from coord.console.formatting import encode_params
+from coord.console.masking import Values
 from coord.errors import UsageError
 
 T = TypeVar("T")
@@ -69,6 +70,11 @@ class PageRequest:
         except (KeyError, OSError):  # the user ID has no name, as in some containers
             return "console"
 
+    @property
+    def author_without_user(self) -> str:
+        """`author` for the calls of the library that add the cluster user themselves."""
+        return "console" if self.client.user else self.author
+
     def text(self, name: str) -> str:
         """Return a parameter, or an empty string."""
         return self.params.get(name, "")
@@ -89,7 +95,7 @@ class PageRequest:
                 return value
         except ValueError:
             pass
-        raise UsageError(f"{name} must be a 64-bit integer, got {clip(self.text(name))!r}")
+        raise UsageError(f"{name} must be a 64-bit integer, got '{clip(self.text(name))}'")
 
     def matches(self, *texts: str) -> bool:
         """Return whether any of the strings contains the search term."""

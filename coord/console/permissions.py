@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from urllib.parse import quote
 
-from coord.console.formatting import to_bytes
+from coord.console.escaping import to_bytes
 from coord.types import Access, Permission
 
 

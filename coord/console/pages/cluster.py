@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from coord import aio
+from coord.console.escaping import clip
 from coord.console.feed import SERVICES
 from coord.console.formatting import who
-from coord.console.masking import clip
 from coord.console.page import PageRequest, Paginated
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied
 from coord.types import ClusterMember, LeaseInfo, ServerStatus
@@ -132,11 +132,12 @@ async def _statuses(client: aio.Client, endpoints: Sequence[str]) -> list[Server
     return await asyncio.gather(*map(status, endpoints))
 
 
-async def _alarms(client: aio.Client) -> tuple[object, ...]:
+async def _alarms(client: aio.Client) -> tuple[object, ...] | None:
+    """Return the active alarms, or None if the user may not list them."""
     try:
         return await client.maintenance.alarms()
     except PermissionDenied:
-        return ()
+        return None
 
 
 async def _lease_ids(client: aio.Client) -> list[int]:
@@ -169,7 +170,7 @@ def _service(lease: LeaseInfo) -> str:
 
 def _name_in(key: bytes) -> str:
     """Return NAME from a key of the form ``coord/RECIPE/NAME/...``."""
-    return unquote(clip(key.split(b"/")[2]))
+    return clip(unquote(key.split(b"/")[2]))
 
 
 VIEWS = {"cluster": cluster}

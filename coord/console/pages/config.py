@@ -9,21 +9,25 @@ from functools import partial
 from typing import Any, Final
 
 from coord.console.commands import Command
-from coord.console.formatting import to_bytes
+from coord.console.escaping import clip, message, to_bytes
 from coord.console.line_endings import restore_line_endings
-from coord.console.masking import MASK, clip
+from coord.console.masking import MASK
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import ConfigConflict, ConfigInvalid, PermissionDenied, RevisionNotFound, UsageError
 from coord.types import StoredConfig
 
 _MAX_FIELDS: Final = 10_000
 _MAX_DIFF: Final = 20
-_MAX_REVIEWED_VALUE: Final = 5000  # characters that the dialog shows before a value is saved
+_MAX_REVIEWED_VALUE: Final = 5000  # of a longer value, the dialog shows only the part that changes
 
 
 async def configs(page: PageRequest) -> dict[str, Any]:
     """List the configurations that have a history."""
-    inventory = await page.account.inventory()
+    try:
+        inventory = await page.account.inventory()
+    except PermissionDenied:  # the page still lets the user open a prefix
+        return {"denied": True}
+
     if inventory is None:
         return {"names": None}
     return {"names": page.paginate([name for name in inventory.configs if page.matches(name)])}
@@ -32,7 +36,12 @@ async def configs(page: PageRequest) -> dict[str, Any]:
 async def config(page: PageRequest) -> dict[str, Any]:
     """Show the fields and the history of one configuration."""
     stored = await _stored(page)
-    history = await page.client.config(page.text("name")).history()
+    try:
+        history = await page.client.config(page.text("name")).history()
+        history_denied = False
+    except PermissionDenied:
+        history = ()
+        history_denied = True
 
     # Each entry is paired with the one before it, and the newest comes first.
     pairs = list(zip(history, (None, *history), strict=False))
@@ -50,6 +59,7 @@ async def config(page: PageRequest) -> dict[str, Any]:
         "key_of": partial(_key, page),
         "fields": fields,
         "history": entries,
+        "history_denied": history_denied,
         **processes,
         "diffs": diffs,
     }
@@ -105,7 +115,7 @@ async def _edit(page: PageRequest) -> Prompt:
     name = page.text("field")
     current = stored.texts.get(name, "")
 
-    if not page.values.shows(_key(page, name), current):
+    if name in stored.texts and not page.values.shows(_key(page, name), current):
         value = ""
         hint = "The current value is hidden. Enter a new one."
     elif to_bytes(current).decode("utf-8", "replace") != current or "\0" in current:  # not UTF-8, or has a NUL
@@ -114,6 +124,9 @@ async def _edit(page: PageRequest) -> Prompt:
     else:
         value = current
         hint = "Plain text for strings, JSON for other types."
+
+    if "\n" not in value:
+        hint += " Shift+Enter begins a new line."
 
     withheld = value != current  # submitting the empty field would erase the value
     fields = [Field("value", "Value", value=value, hint=hint, required=withheld, multiline=True)]
@@ -143,41 +156,47 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     # "edited" is set by `_edit`: the value comes from a text area, in which the browser normalizes line endings.
     if value is not None and "edited" in page.params:
         value = restore_line_endings(value, before or "")
-    if value == before:
-        raise UsageError("the field already has this value")
+    below = sorted(path for path in stored.texts if path.startswith(name + "/"))
+    if value == before and not (value is None and below):
+        raise UsageError("the field has already been deleted" if value is None else "the field already has this value")
 
     # The new value is the viewer's own input, so it is shown even while "Show values" is off. A secret stays masked.
     key = _key(page, name)
     shown_values = replace(page.values, shown=True)
     if before is None or page.values.shows(key, before):
-        old, new = shown_values.change(key, before, value, _MAX_REVIEWED_VALUE)
+        old, new = shown_values.change(key, before, value, _MAX_REVIEWED_VALUE, review=True)
     else:
         old = MASK
-        _, new = shown_values.change(key, None, value, _MAX_REVIEWED_VALUE)
+        _, new = shown_values.change(key, None, value, _MAX_REVIEWED_VALUE, review=True)
 
     text = "Running programs pick this up immediately."
-    below = sorted(path for path in stored.texts if path.startswith(name + "/"))
     if below:
         text += " The fields below it are replaced:"
 
+    warnings = [await _check(page, {name: value})]
+    if value is None:
+        warnings.append("Programs fall back to their default. One that has none rejects the configuration.")
+    elif new == MASK and value != value.strip():
+        warnings.append("The new value begins or ends with a space or a line break.")
+
     return Prompt(
-        title=f"Change {clip(prefix)}?",
-        button="Save",
+        title=f"Delete {clip(name)} of {clip(prefix)}?" if value is None else f"Change {clip(prefix)}?",
+        button="Delete" if value is None else "Save",
         text=text,
         items=[clip(path) for path in below[:_MAX_DIFF]],
-        warning=await _check(page, {name: value}),
+        warning=" ".join(filter(None, warnings)),
         diff=[(name, old, new)],
-        command=_set_command(prefix, name, value, masked=new == MASK),
+        command=_set_command(prefix, name, value, secret=page.values.may_be_secret(key)),
         # Keep the revision of the edit dialog, if there was one, so that any change since then is a conflict.
-        state={"revision": page.number("revision") or stored.revision, "value": value},
+        state={"revision": page.number("revision") or stored.revision, "fields": len(stored.texts), "value": value},
     )
 
 
-def _set_command(prefix: str, name: str, value: str | None, *, masked: bool) -> Command | None:
+def _set_command(prefix: str, name: str, value: str | None, *, secret: bool) -> Command | None:
     """Return the command that sets or deletes a field, or None if it cannot be shown."""
     if value is None:
         return Command("config set", [prefix], [f"--unset={name}"])
-    if masked or "=" in name:  # the command line cannot set a field whose name contains "="
+    if secret or "=" in name:  # the command line cannot set a field whose name contains "="
         return None
     return Command("config set", [prefix, f"{name}={value}"])
 
@@ -187,11 +206,13 @@ async def _check(page: PageRequest, texts: Mapping[str, str | None]) -> str:
     try:
         warnings = await page.client.config(page.text("name")).check(texts)
     except ConfigInvalid as error:
-        raise ConfigInvalid(f"{clip(error, 1000)}. To write it anyway, use the coord command with --force.") from error
+        raise ConfigInvalid(
+            f"{message(error, 1000)}. To write it anyway, use the coord command with --force."
+        ) from error
 
     if not warnings:
         return ""
-    return f"Warning: {clip('; '.join(warnings), 1000)}."
+    return f"Warning: {message('; '.join(warnings), 1000)}."
 
 
 async def _check_rollback(page: PageRequest) -> str:
@@ -206,8 +227,9 @@ async def _save(page: PageRequest) -> str:
 
 async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:
     """Write fields, unless the configuration has changed since the dialog was opened. Return the new revision."""
-    config = page.client.config(page.text("name"), author=_author(page))
+    config = page.client.config(page.text("name"), author=page.author_without_user)
     await _check(page, texts)
+    await _check_deletions(page)
 
     try:
         change = await config.update_stored(texts, if_revision=page.number("revision"))
@@ -216,8 +238,10 @@ async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:
     return change.revision
 
 
-def _author(page: PageRequest) -> str:
-    return "console" if page.client.user else page.author  # the library adds the user
+async def _check_deletions(page: PageRequest) -> None:
+    """Refuse if there are fewer fields than at the review. `if_revision` misses a deletion outside coord."""
+    if len((await _stored(page)).texts) < page.number("fields"):
+        raise _conflict(())
 
 
 def _conflict(fields: Sequence[str]) -> ConfigConflict:
@@ -234,6 +258,8 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
     entry = next((entry for entry in history if entry.revision == target), None)
     if entry is None:
         raise RevisionNotFound(f"revision {target} is no longer in the history")
+    if entry.texts == stored.texts:
+        raise UsageError(f"the configuration already has the values of revision {target}")
 
     return Prompt(
         title=f"Roll back to revision {target}?",
@@ -242,14 +268,15 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
         warning=await _check_rollback(page),
         diff=_diff(page, stored.texts, entry.texts, limit=1000),
         command=Command("config rollback", [page.text("name"), str(target)]),
-        state={"revision": stored.revision},
+        state={"revision": stored.revision, "fields": len(stored.texts)},
     )
 
 
 async def _rollback(page: PageRequest) -> str:
     """Roll back to the revision `to`, unless the configuration has changed since the dialog was opened."""
-    config = page.client.config(page.text("name"), author=_author(page))
+    config = page.client.config(page.text("name"), author=page.author_without_user)
     await _check_rollback(page)
+    await _check_deletions(page)
 
     try:
         await config.rollback(page.number("to"), if_revision=page.number("revision"))

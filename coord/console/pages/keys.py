@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Final
 
 from coord import KeyValue, aio
-from coord._core.keys import prefix_end
-from coord.console.masking import as_text
+from coord._core.keys import as_text, prefix_end
+from coord.console.escaping import clip
+from coord.console.long_keys import abbreviate, expand
 from coord.console.page import PAGE_SIZE, PageRequest
-from coord.errors import Compacted, PermissionDenied
+from coord.errors import Compacted, PermissionDenied, UsageError
 
 _BATCH: Final = 200
 _TIME_BUDGET: Final = 0.4
@@ -36,13 +38,13 @@ class Listing:
 
 async def keys(page: PageRequest) -> dict[str, Any]:
     """Show a folder, and the selected key with its earlier revisions."""
-    key = page.raw("key")
     feed = page.account.feed
+    key = await _expanded(page, "key", page.number("at"))
     if "prefix" in page.params:
-        prefix = page.raw("prefix")
+        prefix = await _expanded(page, "prefix")
     else:
         prefix = key[: key.rfind(b"/") + 1]  # the folder of the key
-    start = max(prefix, page.raw("from"))
+    start = max(prefix, await _expanded(page, "from"))
 
     try:
         listing = await page.account.cache.get(
@@ -60,7 +62,34 @@ async def keys(page: PageRequest) -> dict[str, Any]:
     if key:
         versions = await _versions(page.client, key, page.number("at"))
 
-    return {"prefix": prefix, "crumbs": crumbs[-_CRUMBS:], "listing": listing, "key": key, "versions": versions}
+    return {
+        "prefix": prefix,
+        "crumbs": crumbs[-_CRUMBS:],
+        "listing": listing,
+        "key": key,
+        "versions": versions,
+        "deletion": _last_deletion(page, key, versions),
+    }
+
+
+async def _expanded(page: PageRequest, param: str, revision: int = 0) -> bytes:
+    """Return the key or prefix in a parameter.
+
+    Raises:
+        UsageError: If it is abbreviated, and no longer exists.
+    """
+    key = await expand(page.client, page.raw(param), revision)
+    if key is None:
+        raise UsageError("this link leads to a long key that has been deleted, or that you may not read")
+    return key
+
+
+def _last_deletion(page: PageRequest, key: bytes, versions: list[KeyValue]) -> int:
+    """Return the revision at which a key was last deleted before these versions, or 0 if the watch has not seen it."""
+    before = versions[-1].create_revision if versions else page.number("at") or math.inf
+    listed_as = abbreviate(key)
+    deletions = (event.revision for event in page.account.feed.tail if (event.kind, event.key) == ("delete", listed_as))
+    return max((revision for revision in deletions if revision <= before), default=0)
 
 
 async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
@@ -130,7 +159,10 @@ async def _versions(client: aio.Client, key: bytes, revision: int) -> list[KeyVa
 async def tail(page: PageRequest) -> dict[str, Any]:
     """List the latest events, newest first."""
     feed = page.account.feed
-    events = [event for event in reversed(feed.tail) if page.matches(f"{event.kind} {as_text(event.key)}")]
+    # Each readable range has its own watch, so the events may have arrived out of order.
+    events = sorted(feed.tail, key=lambda event: event.revision)[::-1]
+    if page.text("q"):  # it may be a part of the stored name, or of the name as it is shown
+        events = [event for event in events if page.matches(f"{event.kind} {as_text(event.key)}", clip(event.key))]
     return {"events": page.paginate(events), "gap": feed.gap}
 
 

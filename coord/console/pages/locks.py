@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from coord.console.charts import wait_diagram
 from coord.console.commands import Command
+from coord.console.escaping import clip, message
 from coord.console.formatting import duration, plural, who
-from coord.console.masking import clip
 from coord.console.page import PAGE_SIZE, Action, PageRequest, Prompt
 from coord.console.pages.history import lock_history
 from coord.errors import LeaseNotFound, PermissionDenied
@@ -28,13 +28,14 @@ async def locks(page: PageRequest) -> dict[str, Any]:
     # A lock has waiters unless its last contender holds it.
     matching.sort(key=lambda lock: (lock.name not in stuck, lock.contenders[-1].holds))
 
+    processes = await page.account.processes()
     return {
         "locks": page.paginate(matching),
         "stuck": stuck,
-        "processes": await page.account.processes(),
+        "processes": processes,
         "cycles": index.cycles,
         "complete": index.complete,
-        "diagram": wait_diagram(matching, {wait.waiter.key for wait in waits}),
+        "diagram": wait_diagram(matching, {wait.waiter.key for wait in waits}, processes),
     }
 
 
@@ -51,15 +52,28 @@ async def lock(page: PageRequest) -> dict[str, Any]:
     related = {name} | {wait.name for cycle in cycles for wait in cycle}
     deadlocked = {wait.waiter.key for cycle in cycles for wait in cycle}
 
+    processes = await page.account.processes()
+    history = await lock_history(page)
     return {
+        **history,
+        "is_election": state.is_election if state else history["is_election"],
+        "is_readable": _may_read_lock(page),
         "lock": state,
         "contenders": page.paginate(contenders),
         "cycles": cycles,
         "complete": index.complete,
-        "diagram": wait_diagram([lock for lock in index.graph.locks if lock.name in related], deadlocked),
-        "processes": await page.account.processes(),
-        **await lock_history(page),
+        "diagram": wait_diagram([lock for lock in index.graph.locks if lock.name in related], deadlocked, processes),
+        "processes": processes,
     }
+
+
+def _may_read_lock(page: PageRequest) -> bool:
+    """Return whether the user may read all keys that a lock with the page's name and kind can have."""
+    name = page.raw("name")
+    quoted = quote(name, safe="").encode()
+    folders = {"lock": name, "rwlock": b"coord/rwlocks/" + quoted, "semaphore": b"coord/semaphores/" + quoted}
+    relevant = [folders[kind]] if (kind := page.text("kind")) in folders else folders.values()
+    return all(page.account.feed.reads(folder.rstrip(b"/") + b"/") for folder in relevant)
 
 
 async def _confirm_revoke(page: PageRequest) -> Prompt:
@@ -78,7 +92,7 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
         items.append(f"and {len(lease.keys) - PAGE_SIZE:,} more")
 
     if name := page.text("lock"):
-        title = f"Break {clip(name)}?"
+        title = f"Break {message(name)}?"  # the button has already shortened the name
         button = "Break lock"
     else:
         title = f"Revoke lease {lease.id:x}?"
@@ -140,7 +154,7 @@ async def _revoke(page: PageRequest) -> str:
 
     await page.client.lease.revoke(lease, record=True)
     if key:
-        return f"Revoked lease {lease:x} to break {clip(page.text('lock'))}"
+        return f"Revoked lease {lease:x} to break {message(page.text('lock'))}"
     return f"Revoked lease {lease:x}"
 
 

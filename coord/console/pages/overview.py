@@ -11,6 +11,7 @@ from coord.console.account import Account
 from coord.console.formatting import duration
 from coord.console.lost_services import Loss
 from coord.console.page import PageRequest
+from coord.console.service_summaries import read_summaries
 from coord.errors import PermissionDenied
 from coord.types import Finding, Inventory
 
@@ -25,6 +26,7 @@ async def overview(page: PageRequest) -> dict[str, Any]:
     return {
         "findings": None if findings is None else page.paginate(findings, size=20),
         "inventory": inventory,
+        "services": await _count_services(account),
         "locks": locks,
         "contended": [lock for lock in locks if not (lock.is_election or lock.contenders[-1].holds)],
         "rates": list(account.rates),
@@ -38,11 +40,20 @@ async def counts(account: Account) -> dict[str, int]:
     # "" is the path of the overview.
     numbers = {"": problems, "locks": len(account.feed.locks.graph.locks)}
 
+    numbers["services"] = await _count_services(account) or 0
     if inventory is not None:
-        numbers["services"] = len(inventory.services)
         numbers["configs"] = len(inventory.configs)
         numbers["queues"] = len(inventory.queues) + len(inventory.jobs)
     return numbers
+
+
+async def _count_services(account: Account) -> int | None:
+    """Return how many services have an instance, or None if that is not known. The inventory also counts drains."""
+    try:
+        summaries = await read_summaries(account)
+    except PermissionDenied:
+        return None
+    return None if summaries is None else len(summaries)
 
 
 async def findings_about(account: Account, kind: str, name: str) -> list[Finding]:
@@ -94,7 +105,7 @@ def _with_lost_services(findings: list[Finding], losses: Mapping[str, Loss]) -> 
 def _finding_for(loss: Loss, reported: list[Finding]) -> Finding:
     """Describe a lost service. Its process may have crashed, hung or lost its connection, so no cause is given."""
     elapsed = duration(time.time() - loss.time)
-    message = f"no instance is registered; the last registration ended {elapsed} ago without deregistering"
+    message = f"no instance is registered; the last one that was not drained ended {elapsed} ago without deregistering"
     advice = "Check that its processes run and can reach the cluster."
     if not reported:
         advice += " `coord doctor` cannot see this problem."

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from coord import aio
 from coord.console.charts import Sample
 from coord.console.commands import Command
+from coord.console.escaping import clip
 from coord.console.formatting import plural
-from coord.console.masking import clip
 from coord.console.page import Action, PageRequest, Prompt
 from coord.errors import UsageError
 from coord.types import JobInfo, JobPage, QueueDepth
@@ -138,6 +139,20 @@ def _simple(group: str, verb: str, *, text: str, done: str, call: Callable[[Page
     return Action(prompt, apply)
 
 
+async def _pause_queue(page: PageRequest, *, paused: bool) -> None:
+    queue = page.client.queue(page.text("name"))
+    if await queue.is_paused() == paused:
+        raise UsageError("the queue is already paused" if paused else "the queue is not paused")
+    await (queue.pause() if paused else queue.resume())
+
+
+async def _pause_job(page: PageRequest, *, paused: bool) -> None:
+    job = page.client.periodic_job(page.text("name"))
+    if (await job.status(1)).paused == paused:
+        raise UsageError("the job is already paused" if paused else "the job is not paused")
+    await (job.pause() if paused else job.resume())
+
+
 async def _confirm_retry(page: PageRequest) -> Prompt:
     """Ask whether to retry the dead job `id`, or without that parameter all dead jobs."""
     name = page.text("name")
@@ -164,8 +179,23 @@ async def _retry(page: PageRequest) -> str:
     else:
         ids = await _dead_ids(queue)
 
-    retried = [job_id for job_id in ids if await queue.revive(job_id)]
-    return f"Retried {plural(len(retried), 'job')} of {clip(name)} {clip(selected)}".strip()
+    if not ids:
+        raise UsageError("nothing was retried, because the queue has no dead job")
+
+    skipped = [job_id for job_id in ids if not await queue.revive(job_id)]
+    outcome = f"Retried {plural(len(ids) - len(skipped), 'job')} of {clip(name)} {clip(selected)}".strip()
+    if not skipped:
+        return outcome
+
+    blocked = len(set(skipped) & set(await _dead_ids(queue)))
+    reasons = {
+        "still dead, because another job has the same unique key": blocked,
+        "no longer dead": len(skipped) - blocked,
+    }
+    why = "; ".join(f"{plural(count, 'job')} {reason}" for reason, count in reasons.items() if count)
+    if len(skipped) == len(ids):
+        raise UsageError(f"nothing was retried: {why}")
+    return f"{outcome}; {why}"
 
 
 async def _dead_ids(queue: aio.Queue) -> list[str]:
@@ -226,6 +256,8 @@ async def _purge(page: PageRequest) -> str:
     dead = "dead" in page.params
     count = await page.client.queue(page.text("name")).purge(dead=dead, timeout=60)
     noun = "dead job" if dead else "waiting job"
+    if not count:
+        raise UsageError(f"nothing was deleted, because the queue has no {noun}")
     return f"Deleted {plural(count, noun)} of {clip(page.text('name'))}"
 
 
@@ -239,33 +271,33 @@ ACTIONS = {
         "pause",
         text="Consumers finish their jobs and take no new ones. Producers can still add jobs.",
         done="Paused queue",
-        call=lambda page: page.client.queue(page.text("name")).pause(),
+        call=partial(_pause_queue, paused=True),
     ),
     "resume-queue": _simple(
         "queue",
         "resume",
         text="Consumers take jobs again.",
         done="Resumed queue",
-        call=lambda page: page.client.queue(page.text("name")).resume(),
+        call=partial(_pause_queue, paused=False),
     ),
     "pause-job": _simple(
         "jobs",
         "pause",
         text="No scheduled run starts until you resume the job. A run in progress continues.",
         done="Paused job",
-        call=lambda page: page.client.periodic_job(page.text("name")).pause(),
+        call=partial(_pause_job, paused=True),
     ),
     "resume-job": _simple(
         "jobs",
         "resume",
         text="The job follows its schedule again.",
         done="Resumed job",
-        call=lambda page: page.client.periodic_job(page.text("name")).resume(),
+        call=partial(_pause_job, paused=False),
     ),
     "run-job": _simple(
         "jobs",
         "run",
-        text="One extra run starts as soon as no other run is in progress.",
+        text="One extra run starts as soon as a process runs this job, and no other run is in progress.",
         done="Requested a run of",
         call=lambda page: page.client.periodic_job(page.text("name")).run_now(),
     ),

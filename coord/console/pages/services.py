@@ -3,63 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from dataclasses import dataclass
+from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
 from coord import Instance
+from coord._client.history.time_range import parse_duration
 from coord.console.account import Account
 from coord.console.commands import Command
+from coord.console.escaping import clip
 from coord.console.feed import SERVICES
-from coord.console.lost_services import Loss
-from coord.console.masking import address, clip
+from coord.console.masking import address
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.console.pages.overview import findings_about
-from coord.errors import UsageError
+from coord.console.service_summaries import ServiceSummary, read_summaries, state_of
+from coord.errors import PermissionDenied, UsageError
 from coord.types import ProcessInfo
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceSummary:
-    """The instances of a service, unavailable ones first, and their number in each state.
-
-    A service without instances is listed only if it has a `loss`.
-    """
-
-    name: str
-    instances: list[Instance]
-    states: Counter[str]
-    loss: Loss | None = None
-
-
-def state_of(instance: Instance) -> str:
-    """Return "up", or the reason why an instance receives no requests."""
-    if instance.drained:
-        return "drained"
-    if instance.superseded:
-        return "superseded"
-    if instance.state == "up" and not instance.weight:
-        return "weight 0"
-    return clip(instance.state, 20)
-
-
-async def _summaries(account: Account) -> dict[str, ServiceSummary] | None:
-    """Return the summary of each service by name, or None if they are still being read."""
-
-    def read() -> dict[str, ServiceSummary]:
-        instances = account.blocking_client.instances(timeout=60)
-        summaries: dict[str, ServiceSummary] = {}
-        # Unavailable instances come first.
-        for instance in sorted(instances, key=lambda instance: instance.available):
-            if instance.service not in summaries:
-                summaries[instance.service] = ServiceSummary(name=instance.service, instances=[], states=Counter())
-            summary = summaries[instance.service]
-            summary.instances.append(instance)
-            summary.states[state_of(instance)] += 1
-        return summaries
-
-    return await account.cache.get("instances", lambda: asyncio.to_thread(read), account.feed.version(b"services"))
 
 
 async def _owners(account: Account, service: str) -> dict[bytes, ProcessInfo]:
@@ -78,19 +37,26 @@ async def _owners(account: Account, service: str) -> dict[bytes, ProcessInfo]:
 
 async def services(page: PageRequest) -> dict[str, Any]:
     """List the services, beginning with lost ones and those with unavailable instances."""
-    summaries = await _summaries(page.account)
+    summaries = await read_summaries(page.account)
     matching = [summary for summary in (summaries or {}).values() if page.matches(summary.name)]
     matching.sort(key=lambda summary: (summary.states["up"] == len(summary.instances), summary.name))
 
-    lost = [
-        ServiceSummary(name=name, instances=[], states=Counter(), loss=loss)
-        for name, loss in page.account.feed.lost_services.confirmed.items()
-        if page.matches(name) and name not in (summaries or {})
-    ]
+    def is_listed_as_empty(name: str) -> bool:
+        return page.matches(name) and name not in (summaries or {})
+
+    losses = page.account.feed.lost_services.confirmed
+    lost = [ServiceSummary(name, loss=loss) for name, loss in losses.items() if is_listed_as_empty(name)]
+
+    # A drain outlives the instances of its service, and applies again when they return.
+    stored: tuple[str, ...] = ()
+    with suppress(PermissionDenied):
+        if inventory := await page.account.inventory():
+            stored = inventory.services
+    empty = [ServiceSummary(name) for name in stored if is_listed_as_empty(name) and name not in losses]
 
     departures = [departure for departure in page.account.feed.departures if page.matches(departure.service)]
     return {
-        "services": None if summaries is None else page.paginate([*lost, *matching]),
+        "services": None if summaries is None else page.paginate([*lost, *matching, *empty]),
         "departures": page.paginate(departures, "left", size=10),
     }
 
@@ -99,7 +65,7 @@ async def service(page: PageRequest) -> dict[str, Any]:
     """Show the findings, instances and drains of one service."""
     name = page.text("name")
     drains = await page.client.drains(name).list()
-    summaries = await _summaries(page.account)
+    summaries = await read_summaries(page.account)
     owners = await _owners(page.account, name)
 
     def matches(instance: Instance) -> bool:
@@ -123,12 +89,18 @@ async def service(page: PageRequest) -> dict[str, Any]:
     }
 
 
-def _target(page: PageRequest) -> str:
-    """Describe what a drain applies to."""
-    name = clip(page.text("name"))
-    if instance := address(page.text("instance")):
-        return f"instance {instance} of {name}"
-    return f"all instances of {name}"
+async def _target(page: PageRequest) -> str:
+    """Describe what a drain applies to. An instance is named by its address too, because its ID is usually random."""
+    service = page.text("name")
+    selected = page.text("instance")
+    if not selected:
+        return f"all instances of {clip(service)}"
+
+    addresses = {drain.instance: drain.address for drain in await page.client.drains(service).list()}
+    addresses |= {instance.id: instance.address for instance in await page.client.instances(service)}
+    if known := addresses.get(selected):
+        return f"instance {address(selected)} at {address(known)} of {clip(service)}"
+    return f"instance {address(selected)} of {clip(service)}"
 
 
 def _arguments(page: PageRequest) -> list[str]:
@@ -138,7 +110,7 @@ def _arguments(page: PageRequest) -> list[str]:
 async def _confirm_drain(page: PageRequest) -> Prompt:
     warning = "" if page.text("instance") else "Clients will find no instance of this service."
     return Prompt(
-        title=f"Drain {_target(page)}?",
+        title=f"Drain {await _target(page)}?",
         button="Drain",
         text="Drained instances stay registered, but receive no new requests. The drain survives a restart.",
         warning=warning,
@@ -151,15 +123,19 @@ async def _confirm_drain(page: PageRequest) -> Prompt:
 
 
 async def _drain(page: PageRequest) -> str:
-    await page.client.drains(page.text("name")).add(
-        page.text("instance") or None, reason=page.text("reason"), duration=page.text("duration").strip() or None
-    )
-    return f"Drained {_target(page)}: {clip(page.text('reason'))}"
+    duration = parse_duration(page.text("duration")) if page.text("duration").strip() else None
+    if duration == 0:
+        raise UsageError("the duration must be longer than 0")
+
+    target = await _target(page)
+    drains = page.client.drains(page.text("name"))
+    await drains.add(page.text("instance") or None, reason=page.text("reason"), duration=duration)
+    return f"Drained {target}: {clip(page.text('reason'))}"
 
 
 async def _confirm_undrain(page: PageRequest) -> Prompt:
     return Prompt(
-        title=f"Remove the drain of {_target(page)}?",
+        title=f"Remove the drain of {await _target(page)}?",
         button="Remove drain",
         text="Requests resume immediately, unless another drain applies.",
         command=Command("drain remove", _arguments(page)),
@@ -167,10 +143,11 @@ async def _confirm_undrain(page: PageRequest) -> Prompt:
 
 
 async def _undrain(page: PageRequest) -> str:
+    target = await _target(page)
     removed = await page.client.drains(page.text("name")).remove(page.text("instance") or None)
     if not removed:
         raise UsageError("the drain has already been removed")
-    return f"Removed the drain of {_target(page)}"
+    return f"Removed the drain of {target}"
 
 
 VIEWS = {"services": services, "service": service}

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from urllib.parse import quote
 
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, Page, sync_playwright
 
 import coord
+from coord.types import Access
 from tests.support.waiting import until
 
 HTML = b"\"'></textarea><img src=x onerror=hacked=1><script>hacked=1</script>"
@@ -37,10 +38,10 @@ PAGES = {
 
 
 @contextmanager
-def serve(endpoint: str, *, write: bool = True) -> Iterator[str]:
+def serve(endpoint: str, *options: str, write: bool = True) -> Iterator[str]:
     """Run `coord ui` and yield the URL that it prints."""
     command = [sys.executable, "-m", "coord", "--endpoints", endpoint, "ui", "--port=0", "--no-browser"]
-    command += ["--show-values"]
+    command += ["--show-values", *options]
     with subprocess.Popen(command + ["--write"] * write, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
@@ -61,6 +62,30 @@ def launch_browser() -> Iterator[Browser]:
     assert chromium, "chromium is not on PATH"
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium, args=flags) as browser:
         yield browser
+
+
+def press(page: Page, label: str) -> None:
+    """Click a button of the open dialog."""
+    page.locator("dialog[open]").get_by_role("button", name=label).click()
+
+
+def log_in(page: Page, user: str) -> None:
+    """Submit the login form for a user from `add_users`."""
+    page.get_by_label("User").fill(user)
+    page.get_by_label("Password").fill("secret")
+    page.get_by_role("button", name="Log in").click()
+    page.get_by_role("button", name=f"Log out {user}").wait_for()
+
+
+def add_users(client: coord.Client, **readable: list[str]) -> None:
+    """Enable authentication with root, and with users who may read some prefixes. All passwords are "secret"."""
+    for user, prefixes in {"root": [], **readable}.items():
+        client.auth.add_user(user, "secret")
+        client.auth.add_role(user)
+        client.auth.grant_role(user, user)
+        for prefix in prefixes:
+            client.auth.grant(user, prefix, prefix=True, access=Access.READ)
+    client.auth.enable()
 
 
 def contend(client: coord.Client, lease: int, name: str, host: str, pid: int, task: str = "MainThread") -> None:

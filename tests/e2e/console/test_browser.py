@@ -6,20 +6,17 @@ which a reload would clear. `press` clicks a button in the open dialog. `contend
 another process would. The page "tail" lists changes of keys as they happen.
 """
 
-import os
-import shutil
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
 import httpx2
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Page, expect
 from pydantic import BaseModel, SecretStr
 
 import coord
@@ -29,7 +26,7 @@ from tests.e2e.console.support import (
     all_pages,
     contend,
     hostile_data,
-    launch_browser,
+    press,
     sample_data,
     serve,
 )
@@ -37,15 +34,6 @@ from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
-expect.set_options(timeout=30_000)
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    if not shutil.which("chromium") and os.environ.get("CI") != "true":
-        pytest.skip("chromium is not installed")
-    with launch_browser() as launched:
-        yield launched
 
 
 @pytest.fixture(scope="module")
@@ -58,31 +46,6 @@ def url(endpoint: str) -> Iterator[str]:
 def client(endpoint: str) -> Iterator[coord.Client]:
     with coord.connect(endpoint) as connected:
         yield connected
-
-
-@pytest.fixture
-def visit(browser: Browser):
-    """Opens a page in a new browser profile. Script errors and violations of the CSP fail the test."""
-    errors: list[str] = []
-
-    def open_page(url: str, path: str) -> Page:
-        page = stack.enter_context(browser.new_context()).new_page()
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda message: errors.append(message.text) if "Content Sec" in message.text else None)
-        root, _, token = url.partition("?")
-        page.goto(f"{root}{path}{'&' if '?' in path else '?'}{token}")
-        expect(page.locator("#status")).to_have_text("Live")
-        page.evaluate("window.notReloaded = true")
-        return page
-
-    with ExitStack() as stack:
-        yield open_page
-    assert not errors
-
-
-def press(page: Page, label: str) -> None:
-    """Click a button of the open dialog."""
-    page.locator("dialog[open]").get_by_role("button", name=label).click()
 
 
 def load(page: Page, url: str) -> None:

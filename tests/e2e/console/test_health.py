@@ -52,7 +52,7 @@ def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fre
 
         def reported() -> bool:
             problems = re.findall(r"<b>Service (\w+)</b>", loaded(browser, ""))
-            listed = re.findall(r'name=(\w+)">(?:(?!<tr>).)*last instance lost', loaded(browser, "services"), re.DOTALL)
+            listed = re.findall(r'name=(\w+)">(?:(?!<tr).)*last instance lost', loaded(browser, "services"), re.DOTALL)
             return problems == listed == list(services)
 
         until(reported, f"exactly {services} are reported")

@@ -13,17 +13,15 @@ import html
 import os
 import random
 import re
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from datetime import datetime
 from itertools import pairwise
 from typing import Any
 
 import pytest
 
 import coord
-from coord.console import timeline, times
+from coord.console import timeline
 from coord.types import Access, HistoryEvent, Tenure
 from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section
 from tests.e2e.console.support import add_dead_job, contend
@@ -310,11 +308,3 @@ def test_only_narrow_bounds_are_drawn_over_time(width: float, over_time: bool):
     drawn = timeline.lay_out([tenure], since=None, until=None)
     assert drawn is not None
     assert drawn.over_time == over_time
-
-
-def test_a_time_of_day_is_its_latest_occurrence():
-    """The text 3:12 means the last time that it was 03:12. A day has 25 hours when the clocks go back."""
-    parsed = times.parse_time("3:12")
-    assert parsed is not None
-    assert datetime.fromtimestamp(parsed).strftime("%H:%M:%S") == "03:12:00"
-    assert 0 <= time.time() - parsed <= 25 * 3600

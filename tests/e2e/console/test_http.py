@@ -375,7 +375,7 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         # Another user has her own watch, and sees only her own keys.
         assert log_in("root", "wrong").get("keys").status_code == 401
         ana = log_in("ana", "ana-password")
-        until(lambda: "for-ana" in loaded(ana, "tail"), "ana sees her events")
+        until(lambda: "ana/note" in loaded(ana, "tail"), "ana sees her events")
         assert watchers() == 2
 
         assert "her-lock" in loaded(ana, "locks")

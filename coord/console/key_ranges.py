@@ -1,0 +1,44 @@
+"""The ranges of keys that a user may read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+KeyRange = tuple[bytes, bytes]
+"""A start key and a range end, as in etcd: an empty end means a single key, and a zero byte means no upper bound."""
+
+EVERYTHING: Final = (b"\0", b"\0")
+
+
+def without_overlaps(ranges: Iterable[KeyRange]) -> list[KeyRange]:
+    """Sort ranges and join those that overlap, so that watching all of them reports each event once."""
+    joined: list[KeyRange] = []
+    for keys in sorted(ranges):
+        start, end = keys
+        if not joined or not _reaches(joined[-1], start + b"\0"):
+            joined.append(keys)
+        elif end == b"\0" or not _reaches(joined[-1], _end_of(keys)):
+            joined[-1] = (joined[-1][0], end)
+    return joined
+
+
+def covers(ranges: Sequence[KeyRange], start: bytes, end: bytes) -> bool:
+    """Return whether sorted ranges together contain all keys from `start` up to, but without, `end`."""
+    position = start  # the first key that is not covered so far
+    for keys in ranges:
+        if keys[0] <= position:
+            if _reaches(keys, end):
+                return True
+            position = max(position, _end_of(keys))
+    return False
+
+
+def _end_of(keys: KeyRange) -> bytes:
+    start, end = keys
+    return end or start + b"\0"
+
+
+def _reaches(keys: KeyRange, end: bytes) -> bool:
+    """Return whether a range ends no earlier than at `end`."""
+    return keys[1] == b"\0" or _end_of(keys) >= end
