@@ -1,4 +1,4 @@
-"""The ranges of keys that a user may read."""
+"""The ranges of keys that a user may read or write."""
 
 from __future__ import annotations
 

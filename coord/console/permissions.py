@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from coord.console.escaping import to_bytes
+from coord.console.key_ranges import covers
 from coord.types import Access, Permission
 
 
@@ -61,13 +62,5 @@ class WriteAccess:
         if self.granted is None:
             return True
 
-        # Advance through the permissions in key order. `position` is the first key that is not covered so far.
-        position = self.namespace + start
-        for permission in sorted(self.granted, key=lambda permission: permission.key):
-            if permission.access is Access.READ or permission.key > position:
-                continue
-            if permission.range_end == b"\0":  # no upper bound
-                return True
-            position = max(position, permission.range_end or permission.key + b"\0")
-
-        return position >= self.namespace + end
+        writable = sorted((each.key, each.range_end) for each in self.granted if each.access is not Access.READ)
+        return covers(writable, self.namespace + start, self.namespace + end)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -156,8 +157,8 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     # "edited" is set by `_edit`: the value comes from a text area, in which the browser normalizes line endings.
     if value is not None and "edited" in page.params:
         value = restore_line_endings(value, before or "")
-    below = sorted(path for path in stored.texts if path.startswith(name + "/"))
-    if value == before and not (value is None and below):
+    below = sorted(path for path in stored.texts if path.startswith(name + "/")) if _replaces_below(value) else []
+    if value == before and not below:
         raise UsageError("the field has already been deleted" if value is None else "the field already has this value")
 
     # The new value is the viewer's own input, so it is shown even while "Show values" is off. A secret stays masked.
@@ -171,7 +172,10 @@ async def _confirm_save(page: PageRequest) -> Prompt:
 
     text = "Running programs pick this up immediately."
     if below:
-        text += " The fields below it are replaced:"
+        text += " The fields below it are deleted:"
+    items = [clip(path) for path in below[:_MAX_DIFF]]
+    if len(below) > _MAX_DIFF:
+        items.append(f"and {len(below) - _MAX_DIFF:,} more")
 
     warnings = [await _check(page, {name: value})]
     if value is None:
@@ -183,13 +187,21 @@ async def _confirm_save(page: PageRequest) -> Prompt:
         title=f"Delete {clip(name)} of {clip(prefix)}?" if value is None else f"Change {clip(prefix)}?",
         button="Delete" if value is None else "Save",
         text=text,
-        items=[clip(path) for path in below[:_MAX_DIFF]],
+        items=items,
         warning=" ".join(filter(None, warnings)),
         diff=[(name, old, new)],
         command=_set_command(prefix, name, value, secret=page.values.may_be_secret(key)),
         # Keep the revision of the edit dialog, if there was one, so that any change since then is a conflict.
         state={"revision": page.number("revision") or stored.revision, "fields": len(stored.texts), "value": value},
     )
+
+
+def _replaces_below(value: str | None) -> bool:
+    """Return whether saving a value deletes the fields below it, as a deletion, a JSON object and null do."""
+    try:
+        return value is None or isinstance(json.loads(value), dict | None)
+    except (ValueError, RecursionError):
+        return False
 
 
 def _set_command(prefix: str, name: str, value: str | None, *, secret: bool) -> Command | None:
@@ -206,9 +218,8 @@ async def _check(page: PageRequest, texts: Mapping[str, str | None]) -> str:
     try:
         warnings = await page.client.config(page.text("name")).check(texts)
     except ConfigInvalid as error:
-        raise ConfigInvalid(
-            f"{message(error, 1000)}. To write it anyway, use the coord command with --force."
-        ) from error
+        advice = "To write it anyway, use the coord command with --force."
+        raise ConfigInvalid(f"{message(error, 1000)}. {advice}") from error
 
     if not warnings:
         return ""
@@ -222,7 +233,8 @@ async def _check_rollback(page: PageRequest) -> str:
 
 async def _save(page: PageRequest) -> str:
     revision = await _update(page, {page.text("field"): page.params.get("value")})
-    return f"Changed {clip(page.text('field'))} of {clip(page.text('name'))} in revision {revision}"
+    verb = "Changed" if "value" in page.params else "Deleted"
+    return f"{verb} {clip(page.text('field'))} of {clip(page.text('name'))} in revision {revision}"
 
 
 async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:

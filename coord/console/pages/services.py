@@ -9,11 +9,12 @@ from urllib.parse import quote
 
 from coord import Instance
 from coord._client.history.time_range import parse_duration
+from coord._core.redaction import with_masked_password
 from coord.console.account import Account
 from coord.console.commands import Command
 from coord.console.escaping import clip
 from coord.console.feed import SERVICES
-from coord.console.masking import address
+from coord.console.masking import MASK, address
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.console.pages.overview import findings_about
 from coord.console.service_summaries import ServiceSummary, read_summaries, state_of
@@ -104,7 +105,8 @@ async def _target(page: PageRequest) -> str:
 
 
 def _arguments(page: PageRequest) -> list[str]:
-    return [word for word in (page.text("name"), page.text("instance")) if word]
+    """Return the arguments of the command. An address with a password is masked, so that no command is offered."""
+    return [word for word in (page.text("name"), with_masked_password(page.text("instance"), MASK)) if word]
 
 
 async def _confirm_drain(page: PageRequest) -> Prompt:

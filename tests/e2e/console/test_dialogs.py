@@ -8,6 +8,7 @@ from playwright.sync_api import Page, expect
 from pydantic import SecretStr, create_model
 
 import coord
+from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import contend, press, serve
 from tests.support.waiting import until
 
@@ -133,6 +134,24 @@ def test_a_deletion_is_called_one(url, client, visit):
     press(page, "Delete")
 
     until(lambda: not client.config("/deleted/").stored().texts, "the field is deleted")
+
+
+@pytest.mark.parametrize(("value", "deletes"), [("text", False), ("{}", True)])
+def test_the_review_names_the_fields_below_only_if_they_are_deleted(client, value, deletes):
+    config = client.config(f"/below-{deletes}/")
+    config.update_stored({"db/host": "db1"})
+
+    with mounted(client) as browser:
+        review = loaded(browser, f"actions/save-field?name={config.prefix}&field=db&value={value}")
+        assert browser.post("actions/save-field", data=hidden_fields(review)).is_success
+
+    assert ("<li>db/host" in review) == ("db/host" not in config.stored().texts) == deletes
+
+
+def test_the_password_of_a_drained_address_is_in_no_command(client):
+    with mounted(client) as browser:
+        assert "data-copy" in loaded(browser, "actions/undrain?name=cache&instance=redis://db")
+        assert "data-copy" not in loaded(browser, "actions/undrain?name=cache&instance=redis://app:hunter2@db")
 
 
 def test_a_drain_names_its_address_and_keeps_its_reason_after_a_refusal(url, client, visit):
