@@ -207,6 +207,8 @@ def test_an_action_that_does_nothing_says_why(url, client, visit):
 
 
 def test_a_refresh_keeps_the_focus_while_a_deadlock_comes_and_goes(url, client, visit):
+    if not client.history("focus-a").has_times:
+        pytest.skip("the page has no field From, because this server records no times")
     first, second = (client.lease.grant(ttl=600).id for _ in range(2))
     contend(client, first, "focus-a", "host", 1)
     contend(client, second, "focus-b", "host", 2)
