@@ -94,7 +94,8 @@ def _describe_change(before: Instance, after: Instance) -> str:
 
 def _drain_event(revision: int, drain: Drain, *, added: bool) -> HistoryEvent:
     subject = without_credentials(drain.instance or "")
-    what = f"{subject or 'all instances'} of {drain.service}"
+    where = f" at {without_credentials(drain.address)}" if drain.address else ""
+    what = f"{subject or 'all instances'}{where} of {drain.service}"
     if not added:
         return new_event(revision, "service", drain.service, "undrained", f"the drain of {what} ended", subject=subject)
 
