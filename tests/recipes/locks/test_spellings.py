@@ -1,11 +1,13 @@
 """Two spellings of an ID exclude each other, if a locked function declares its type but receives text."""
 
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated, Optional
 
 import pytest
 
 import coord
+from tests.support.waiting import until
 
 ID = uuid.UUID("abcdef00-0000-4000-8000-000000000000")
 
@@ -50,3 +52,18 @@ def test_several_locks_take_all_spellings(coord_client):
 
     assert transfer("07", "8") == ["7", "07", "8"]
     assert transfer("07", "7") == ["7", "07"]
+
+
+@pytest.mark.parametrize(("spelling", "first", "second"), [("07", "07", "7"), ("7_0", "70", "7_0")])
+def test_one_lock_takes_its_spellings_in_the_order_of_several_locks(spelling, first, second, coord_client):
+    """In any other order, it would deadlock with a function under `coord.locks` that gets the same spelling."""
+
+    @coord.lock("rows/{pk}")
+    def view(pk: int):
+        pass
+
+    with ThreadPoolExecutor() as threads, coord.lock(f"rows/{first}") as held:
+        call = threads.submit(view, spelling)
+        until(lambda: len(coord.lock(held.name).contenders()) == 2, "the call waits")
+        assert not coord.lock(f"rows/{second}").locked()
+    call.result()
