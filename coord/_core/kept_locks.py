@@ -1,7 +1,7 @@
 """Locks that outlast the call of their decorated function, because a web framework commits after the view has returned.
 
 An integration opens a `KeptLocks` around each request, and decides which calls keep their lock, and until when. The
-request itself never waits for a kept lock: a decorator reuses it, and any other acquisition releases it first.
+request itself does not wait for an idle kept lock: a decorator reuses it, and any other acquisition releases it first.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +17,9 @@ from coord.errors import RequestError
 
 CONFIRM_SECONDS: Final = 1.0
 """How long a view waits for the server to confirm its lock. After that, the lease alone vouches for it."""
+
+MAX_WAIT_SECONDS: Final = 10.0
+"""How long a thread that keeps a lock waits for another one without a timeout. Two requests can wait for each other."""
 
 _current: Final[ContextVar[KeptLocks | None]] = ContextVar("coord.kept_locks", default=None)
 
@@ -36,6 +39,7 @@ class KeptLocks(ABC):
 
     def __init__(self) -> None:
         self._guards: dict[Any, _Kept] = {}
+        self._reused: set[Any] = set()  # the guards under which a function is running again
         self._closed = False
 
     @property
@@ -65,11 +69,23 @@ class KeptLocks(ABC):
         self.before_call()
 
         wanted = _describe(lock)
-        for guard, kept in self._guards.copy().items():
+        for guard, kept in self._idle():
             if kept == wanted:
-                guard.check()
-                return nullcontext(guard)
+                return self._reuse(guard)
         return lock
+
+    @contextmanager
+    def _reuse(self, guard: Any) -> Iterator[Any]:
+        """Lend a guard to a call. A nested acquisition, as of an `rlock`, must not release it in the meantime."""
+        guard.check()
+        self._reused.add(guard)
+        try:
+            yield guard
+        finally:
+            self._reused.discard(guard)
+
+    def _idle(self) -> list[tuple[Any, _Kept]]:
+        return [(guard, kept) for guard, kept in self._guards.copy().items() if guard not in self._reused]
 
     def offer(self, lock: Any, guard: Any, result: object) -> None:
         """Keep the guard beyond its block, if the result of the call asks for that.
@@ -90,15 +106,20 @@ class KeptLocks(ABC):
 
     def release_own(self) -> None:
         """Release the locks that the calling thread has kept."""
-        for guard, kept in self._guards.copy().items():
+        for guard, kept in self._idle():
             if kept.thread == threading.get_ident():
                 self._release(guard)
 
     def release_overlapping(self, scopes: Collection[bytes]) -> None:
         """Release the locks that could block an acquisition."""
-        for guard, kept in self._guards.copy().items():
+        for guard, kept in self._idle():
             if not kept.scopes.isdisjoint(scopes):
                 self._release(guard)
+
+    def wait_limit(self) -> float | None:
+        """Return the seconds after which a wait of the calling thread counts as a deadlock, if it keeps a lock."""
+        keeps_any = any(kept.thread == threading.get_ident() for kept in self._guards.copy().values())
+        return MAX_WAIT_SECONDS if keeps_any else None
 
     def close(self) -> None:
         """Release all locks, and keep no further ones."""
