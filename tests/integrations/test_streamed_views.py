@@ -56,3 +56,10 @@ def test_a_finished_body_passes(make, call_view):
     for body in ([b"row"], io.BytesIO(b"row"), File(io.BytesIO(b"row")), File(io.BytesIO(b"row")).chunks()):
         response = make(body)
         assert call_view(response) is response
+
+
+async def test_a_guard_may_build_a_streamed_response_in_a_thread(coord_client):
+    """The lock outlasts the call, and that of `coordinator.lock()` in FastAPI also outlasts the response."""
+    async with coord.aio.lock("export") as held:
+        response = await held.to_thread(StreamingResponse, rows())
+        assert [row async for row in response.body_iterator] == [b"row"]
