@@ -45,3 +45,16 @@ def test_a_check_that_times_out_leaves_no_zombie(tmp_path: Path) -> None:
     with Subprocess(*command, environment={"COORD_ENDPOINTS": "memory://"}):
         until(pids.exists, "the command has started")
         until(lambda: any(not psutil.pid_exists(int(pid)) for pid in pids.read_text().split()), "a child is reaped")
+
+
+def test_register_and_follow_mask_the_password(endpoint: str) -> None:
+    command = sys.executable, "-m", "coord.cli.main", "--endpoints", endpoint
+
+    with (
+        Subprocess(*command, "register", "broker", "amqp://ana:S3CRET@127.0.0.1:1") as register,
+        Subprocess(*command, "services", "broker", "-f") as follow,
+    ):
+        for process in (register, follow):
+            process.wait_for("127.0.0.1:1")
+            assert "amqp://ana:***@127.0.0.1:1" in process.text
+            assert "S3CRET" not in process.text
