@@ -49,13 +49,13 @@ def test_each_kind_of_lock_is_kept_across_calls(kind):
     @lock
     def view(fails):
         if fails:
-            raise ValueError
+            raise KeyError
         return HttpResponse()
 
     def request():
         view(fails=False)
         view(fails=False)
-        with pytest.raises(ValueError):
+        with pytest.raises(KeyError):
             view(fails=True)
         return lock.locked()
 
@@ -81,7 +81,7 @@ def test_a_second_call_that_would_wait_for_itself_is_refused(short_limit):
     def view(nested):
         return view(nested=False) if nested else HttpResponse()
 
-    with pytest.raises(coord.UsageError, match="deadlock|would wait forever"):
+    with pytest.raises(coord.UsageError, match="deadlock"):
         in_request(lambda: [view(nested=False), view(nested=True)])
     assert not coord.lock("stock").locked()
 
