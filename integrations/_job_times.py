@@ -74,7 +74,7 @@ def _starts_with_process(job: Job) -> bool:
         return False
 
     start, interval = job.trigger.start_date, job.trigger.interval
-    if start.timestamp() < _PROGRAM_START:
+    if start is None or start.timestamp() < _PROGRAM_START:
         return False
 
     # The default is one interval after the trigger's creation: in elapsed time, or in older releases on the wall clock.
