@@ -6,13 +6,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 
 import pytest
 
+import coord
 from coord import Job, Queue
 from coord.errors import QueueFull, UsageError
+from coord.events import CallEnded
 from coord.recipes.queue.successor import RECHECK_SECONDS
 from tests.recipes.faults import lose_responses
 from tests.recipes.queue.helpers import APPLIED, ROOT, drain, mail_queue
@@ -99,6 +102,32 @@ def test_a_successor_is_woken_after_a_lost_response(sandbox):
         refresh(mail, "second")
         lose_responses(sandbox.clients[0], APPLIED)
     assert drain(mail) == ["second"]
+
+
+async def test_jobs_that_end_together_wake_their_successors_together():
+    """With requests for each job, a distant worker would run out of time, and leave the rest for a minute."""
+    keys = [str(number) for number in range(40)]
+    started = asyncio.Barrier(len(keys) + 1)
+    events = []
+
+    async def handle(job):
+        await started.wait()
+        await job.stopping.wait()
+
+    async with coord.aio.connect("memory://") as client:
+        mail = client.queue("mail")
+        for key in keys:
+            await mail.put("first", unique_key=key)
+
+        with contextlib.ExitStack() as stack:
+            async with mail.consume(handle, concurrency=len(keys)).start():
+                await started.wait()
+                for key in keys:
+                    await mail.put("second", unique_key=key, rerun=True)
+                stack.callback(coord.events.add_listener(events.append))
+
+        assert (await mail.depth()).ready == len(keys)
+    assert 0 < sum(isinstance(event, CallEnded) for event in events) < len(keys)
 
 
 def test_a_successor_keeps_its_delay_and_priority(sandbox):
