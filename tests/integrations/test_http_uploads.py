@@ -199,7 +199,7 @@ class Upload:
         return received
 
     def documented_outcome(self, failures: tuple[Failure, ...]) -> str:
-        """Return what docs/reference/integrations.md says about a scenario."""
+        """Return what docs/integrations/http-clients.md says about a scenario."""
         first = failures[0]
         if first is Failure.NONE:
             return "intact"

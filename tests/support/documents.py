@@ -21,7 +21,7 @@ def programs_in(markdown: str) -> list[str]:
 
 
 def example(page: str, containing: str) -> str:
-    """Return the only ``python`` or ``py`` block with this text, from a page such as ``guides/lock.md``."""
+    """Return the only ``python`` or ``py`` block with this text, from a page such as ``manual/locks.md``."""
     markdown = (ROOT / "docs" / page).read_text(encoding="utf-8")
     blocks = [block for _, block in _BLOCK_OR_FRAGMENT.findall(markdown) if containing in block]
     assert len(blocks) == 1, f"{page} has {len(blocks)} examples with {containing!r}"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.waiting import until
 
-PAGE = Path(__file__).parents[2] / "docs/getting-started/tutorial.md"
+PAGE = Path(__file__).parents[2] / "docs/manual/tutorial.md"
 BLOCK = re.compile(r'^```(py|console) title="(.+?)".*?\n(.*?)^```', re.S | re.M)
 # Numbers, member IDs, the host name and the console's token differ from run to run.
 VARIABLE = re.compile(r"[0-9a-f]{16}|\d+|laptop|\.\.\.")

@@ -71,7 +71,7 @@ def withhold_next_write(relay: Relay, key: bytes) -> None:
 @pytest.mark.parametrize("late_write", ["before the read", "after the read", "after the write"])
 def test_handwritten_sql_loses_no_sale(server: FaultyServer, late_write: str) -> None:
     """A holder reads, and loses its lease. Its write then arrives at each point of its successor's sale."""
-    page = definitions("concepts/fencing.md", "def set_apples")
+    page = definitions("guides/database.md", "def get_apples")
     get_apples = page["get_apples"]
     set_apples = page["set_apples"]
 
@@ -101,7 +101,7 @@ def test_handwritten_sql_loses_no_sale(server: FaultyServer, late_write: str) ->
 
 
 def test_an_edit_during_the_task_is_indexed(coord_client: coord.Client) -> None:
-    page = definitions("guides/patterns.md", "def request_indexing")
+    page = definitions("guides/more-locks.md", "def request_indexing")
     document = {"text": "first"}
     indexed = []
 
@@ -120,7 +120,7 @@ def test_an_edit_during_the_task_is_indexed(coord_client: coord.Client) -> None:
 
 
 def test_a_task_whose_token_has_expired_still_indexes(coord_client: coord.Client) -> None:
-    page = definitions("guides/patterns.md", "def request_indexing")
+    page = definitions("guides/more-locks.md", "def request_indexing")
     indexed: list[str] = []
     page["print"] = indexed.append
     page["request_indexing"](7)
@@ -203,7 +203,7 @@ def test_a_row_that_always_fails_stays_pending_with_a_single_job(outbox: dict[st
 
 
 def start_copy(server: FaultyServer) -> Subprocess:
-    program = example("reference/lock-behavior.md", "already running") + "print('started')\ninput()"
+    program = example("reference/locks.md", "already running") + "print('started')\ninput()"
     return Subprocess(sys.executable, "-c", program, environment={"COORD_ENDPOINTS": server.url}, pipe_stdin=True)
 
 
@@ -228,7 +228,7 @@ def test_only_one_copy_runs_after_an_outage(server: FaultyServer) -> None:
 def test_a_forked_child_of_the_single_copy_exits_quietly(server: FaultyServer) -> None:
     """The child finalizes the inherited client only after Python has cleared the globals of coord's modules."""
     fork = "if os.fork() == 0: sys.exit()\nprint(os.wait()[1])"
-    program = example("reference/lock-behavior.md", "already running") + fork
+    program = example("reference/locks.md", "already running") + fork
 
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program]  # about forking with threads
     environment = os.environ | {"COORD_ENDPOINTS": server.url}
@@ -257,7 +257,7 @@ def test_both_locks_frees_the_old_lock_although_its_deletion_is_lost(relay: Rela
 
 
 def test_a_late_copy_of_a_repeated_write_does_not_undo_the_next_write(relay: Relay) -> None:
-    store = definitions("guides/timeouts.md", "def store")["store"]
+    store = definitions("reference/client.md", "def store")["store"]
 
     with coord.connect(relay.url) as client:
         client.put("apples", "12")

@@ -64,7 +64,7 @@ TERM = ["started", "stopped", "ended"]
 
 
 def start_candidate(server: ServerProcess, *, ttl: float = NEVER, timeout: float = NEVER) -> Subprocess:
-    program = PROGRAM.format(example=example("guides/election.md", "async def consume"))
+    program = PROGRAM.format(example=example("reference/elections.md", "async def consume"))
     arguments = server.endpoint, str(ttl), str(timeout)
     return Subprocess(sys.executable, "-u", "-c", program, *arguments, stdout_only=True)
 

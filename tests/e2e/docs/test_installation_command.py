@@ -10,8 +10,6 @@ from markdown import markdown
 from tests.support.documents import ROOT
 from tools.docs import installation
 
-pytestmark = pytest.mark.parametrize("page", ["index.md", "getting-started/installation.md"])
-
 
 @pytest.fixture
 def pyproject(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -25,17 +23,17 @@ def render(page: str) -> str:
     return markdown(source, extensions=[installation.Installation()])
 
 
-def test_an_unpublished_site_installs_a_clone(pyproject: Path, page: str) -> None:
+def test_an_unpublished_site_installs_a_clone(pyproject: Path) -> None:
     pyproject.write_text('[project]\nname = "some-name"', encoding="utf-8")
-    html = render(page)
+    html = render("index.md")
 
     assert 'pip install ".[console]"' in html
     assert "in a clone of the repository" in html
 
 
-def test_a_published_site_installs_by_name(pyproject: Path, page: str) -> None:
+def test_a_published_site_installs_by_name(pyproject: Path) -> None:
     pyproject.write_text('[project]\nname = "some-name"\nurls.Source = "https://example.com"', encoding="utf-8")
-    html = render(page)
+    html = render("index.md")
 
     assert 'pip install "some-name[console]"' in html
     assert 'pip install ".[' not in html

@@ -17,7 +17,6 @@ from tests.e2e.support.subprocesses import Subprocess
 from tests.support.documents import ROOT, example
 from tests.support.waiting import until
 
-PAGE = "guides/election.md"
 TTL = "8"
 
 # The library's loop knows nothing of coord, ignores SIGTERM, and has a child process. Both processes keep a file
@@ -67,7 +66,8 @@ def create_bot():
 
 def start_copy(endpoint: str, folder: Path) -> Subprocess:
     """Run the guide's command, with a shorter TTL and with `BOT` as its program."""
-    [command] = re.findall(r"^\$ coord (lock .+) python bot\.py$", (ROOT / "docs" / PAGE).read_text("utf-8"), re.M)
+    page = (ROOT / "docs/manual/elections.md").read_text("utf-8")
+    [command] = re.findall(r"^\$ coord (lock .+) python bot\.py$", page, re.M)
     arguments = shlex.split(re.sub(r"(?<=--ttl )\d+", TTL, command))
 
     environment = {"COORD_ENDPOINTS": endpoint, "EXCLUSIVE_FILE": str(folder / "exclusive")}
@@ -113,7 +113,7 @@ def test_the_unit_restarts_a_program_that_exits_with_0(coord_server: FaultyServe
     ids=["blocking", "asyncio"],
 )
 def test_a_loss_in_a_lead_block_ends_the_process(coord_server: FaultyServer, library: str, main_call: str) -> None:
-    program = library + example(PAGE, main_call)
+    program = library + example("reference/elections.md", main_call)
     with subprocesses.python(program, environment={"COORD_ENDPOINTS": coord_server.url}) as leader:
         leader.wait_for("started")
 

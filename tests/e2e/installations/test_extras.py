@@ -27,7 +27,7 @@ PAGES = {
     "docs/integrations/opentelemetry.md": ["--extra=opentelemetry", "opentelemetry-sdk>=1.30"],
     "docs/integrations/prometheus.md": ["--extra=prometheus"],
     "docs/integrations/pydantic-settings.md": ["--extra=settings"],
-    "docs/integrations/sqlalchemy.md": ["--extra=sqlalchemy"],
+    "docs/guides/database.md": ["--extra=sqlalchemy"],
 }
 
 

@@ -26,7 +26,7 @@ class LastJobReached(BaseException):
 def run_loop_of_the_guide(api: Api, mail: Any, on_print: Callable[..., None]) -> None:
     """Run the example's loop without its `break`, which only serves to end the example."""
     head = "async for job in mail:" if api.is_asyncio else "\nfor job in mail:"
-    program = ast.parse(example("guides/queue.md", head))
+    program = ast.parse(example("reference/queues.md", head))
     [loop] = [node for node in ast.walk(program) if isinstance(node, ast.For | ast.AsyncFor)]
     assert isinstance(loop.body.pop(), ast.Break)
 
