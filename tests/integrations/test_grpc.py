@@ -8,8 +8,10 @@ code.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -119,6 +121,56 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
 
         until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
+
+
+@pytest.mark.parametrize("style", ["future", "asyncio", "cancelled", "stream"])
+async def test_an_instance_that_hangs_is_ejected_however_it_is_called(coord_client, style):
+    async def succeeds():
+        try:
+            if style == "asyncio":
+                return await aio_orders.unary_unary(CHECK)(b"", timeout=0.2)
+            if style == "cancelled":
+                return await asyncio.wait_for(aio_orders.unary_unary(CHECK)(b""), 0.2)
+            if style == "future":
+                return await asyncio.to_thread(orders.unary_unary(CHECK).future(b"", timeout=0.2).result)
+            return await asyncio.to_thread(list, orders.unary_stream(CHECK)(b"", timeout=0.2))
+        except (grpc.RpcError, TimeoutError):
+            return False
+
+    end = threading.Event()
+    with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
+        stack.callback(end.set)
+        for address in (good, hanging):
+            await asyncio.to_thread(coord_client.register("orders", address).open)
+        orders = stack.enter_context(await asyncio.to_thread(channel, "orders"))
+
+        async with coord.aio.default_client(), async_channel("orders") as aio_orders, asyncio.timeout(PATIENCE):
+            while await succeeds():
+                pass
+            while not all([await succeeds() for _ in range(6)]):
+                pass
+
+
+def test_an_instance_that_answers_not_found_keeps_getting_calls(coord_client):
+    """With outlier detection, gRPC would eject it after a second, and for five seconds."""
+
+    def not_found(_request, context):
+        context.abort(grpc.StatusCode.NOT_FOUND, "no such order")
+
+    def orders(find):
+        return [grpc.method_handlers_generic_handler("Orders", {"Find": grpc.unary_unary_rpc_method_handler(find)})]
+
+    with serving(services=orders(lambda *_: b"7")) as first, serving(services=orders(not_found)) as second:
+        coord_client.register("orders", first).open()
+        coord_client.register("orders", second).open()
+
+        with channel("orders") as service:
+            find = service.unary_unary("/Orders/Find")
+            until(lambda: len({status_of(find) for _ in range(2)}) == 2, "both instances are connected")
+
+            after_two_intervals = time.monotonic() + 2.5
+            while time.monotonic() < after_two_intervals:
+                assert {status_of(find) for _ in range(2)} == {b"7", grpc.StatusCode.NOT_FOUND}
 
 
 def test_the_delay_between_connection_attempts_is_limited(
