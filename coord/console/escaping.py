@@ -27,6 +27,9 @@ _BLANK: Final = re.compile(
     r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\ufffc\U000e0100-\U000e01ef]"
 )
 
+# The inventory, the history and HTML forms write one of these in place of a byte that is not valid UTF-8.
+_SUBSTITUTE: Final = re.compile(r"\ufffd|\\(?:x|udc)[89a-f][0-9a-f]")
+
 
 def clip(value: object, limit: int | None = 120, *, multiline: bool = False) -> str:
     """Format a name or a value. One that has well over `limit` characters is cut off, and ends with its checksum.
@@ -43,6 +46,11 @@ def is_long(value: object, limit: int) -> bool:
     """Return whether `clip` cuts a value off."""
     longest = limit + _MARK_LENGTH  # up to this length, the mark would take more room than it saves
     return len(_beginning(to_bytes(value), longest + 1)) > longest
+
+
+def may_have_lost_bytes(name: str) -> bool:
+    """Return whether a name may be what has become of one that is not valid UTF-8."""
+    return _SUBSTITUTE.search(name) is not None
 
 
 def escape(text: str, *, multiline: bool = False) -> str:

@@ -13,7 +13,7 @@ from markupsafe import Markup, escape
 
 from coord._core.keys import as_text
 from coord._core.redaction import with_masked_password
-from coord.console.escaping import clip, is_long, message, to_bytes
+from coord.console.escaping import clip, is_long, may_have_lost_bytes, message, to_bytes
 from coord.console.long_keys import abbreviate
 from coord.console.masking import MASK, address
 from coord.types import Contender, JobFailure, OwnerInfo, ProcessInfo
@@ -172,6 +172,7 @@ FILTERS: Final[dict[str, Any]] = {
     "host_and_pid": host_and_pid,
     "is_long": is_long,
     "labelled": labelled,
+    "may_have_lost_bytes": may_have_lost_bytes,
     "message": message,
     "number": "{:,}".format,
     "params": encode_params,

@@ -6,12 +6,14 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
+from urllib.parse import unquote_to_bytes
 
 from coord import KeyValue, aio
 from coord.errors import PermissionDenied
-from coord.types import EventKind, LockGraph, LockWait, WatchEvent
+from coord.types import EventKind, LockGraph, LockState, LockWait, WatchEvent
 
 N = TypeVar("N")
 T = TypeVar("T")
@@ -100,7 +102,8 @@ class LockIndex:
     def graph(self) -> LockGraph:
         """The current graph."""
         if self._graph is None:
-            self._graph = LockGraph.from_items(self._items.values(), self._revision)
+            graph = LockGraph.from_items(self._items.values(), self._revision)
+            self._graph = replace(graph, locks=tuple(map(_with_stored_name, graph.locks)))
             self._cycles = self._graph.cycles()
         return self._graph
 
@@ -109,6 +112,19 @@ class LockIndex:
         """The deadlocks in `graph`."""
         _ = self.graph  # also computes the cycles, if the graph has changed
         return self._cycles
+
+
+def _with_stored_name(lock: LockState) -> LockState:
+    """Undo the escapes in a name that is not valid UTF-8, with which it would be the name of another lock."""
+    if "\\" not in lock.name:
+        return lock
+
+    key = lock.contenders[0].key
+    if lock.kind == "lock":
+        name, _, _ = key.rpartition(b"/")
+    else:
+        name = unquote_to_bytes(key.split(b"/")[2])  # the key begins with coord/KIND/NAME/
+    return replace(lock, name=name.decode("utf-8", "surrogateescape"))
 
 
 def _may_contend(key: bytes, lease: int) -> bool:

@@ -1,6 +1,7 @@
 """Different names and values look different in Chromium, and each can be read in full."""
 
 import random
+import re
 import unicodedata
 from collections.abc import Iterator
 
@@ -8,6 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 import coord
+from tests.e2e.console.pages import follow, loaded, mounted, section
 from tests.e2e.console.support import HTML, serve
 
 pytestmark = pytest.mark.process
@@ -139,3 +141,41 @@ def test_on_a_phone_the_selected_key_is_in_view(url, client, visit):
     page.get_by_role("link", name="01", exact=True).click()
 
     expect(page.locator("pre")).to_be_in_viewport()
+
+
+def test_a_lock_whose_name_is_not_utf8_has_its_own_page(client):
+    for name, host in ((b"binary\xff", "first"), (b"binary\xff", "waiter"), (rb"binary\xff", "second")):
+        lease = client.lease.grant(ttl=600).id
+        client.put(
+            b"%s/%x-1" % (name, lease), f'{{"host":"{host}","pid":1,"task":"main","client":"{host}"}}', lease=lease
+        )
+
+    with mounted(client) as browser:
+        listed = loaded(browser, "locks")
+
+        for shown, holder, other in ((r"binary\xff", "first", "second"), (r"binary\x5cxff", "second", "first")):
+            page = follow(browser, listed, re.escape(shown))
+            for title in ("Queue now", "Holders and waiters"):
+                assert f"{holder} (pid 1)" in section(page, title)
+                assert f"{other} (pid 1)" not in section(page, title)
+
+
+def test_a_shared_lock_whose_name_is_not_utf8_is_listed_under_it(client):
+    with client.rwlock(b"rw/\xff").read(), client.semaphore(b"places/\xff", 2), mounted(client) as browser:
+        listed = loaded(browser, "locks")
+
+    assert r">rw/\xff</a>" in listed
+    assert r">places/\xff</a>" in listed
+
+
+def test_a_page_says_if_its_name_may_have_lost_bytes(client):
+    client.config(b"/lossy\xff/").update_stored({"field": "1"})
+    with client.lock(b"lossy\xff"), mounted(client) as browser:
+        config = follow(browser, loaded(browser, "configs"), "/lossy\ufffd/")
+        lock = follow(browser, loaded(browser, "history?q=lossy&group=locks"), r"lossy\\x5cxff")
+
+        assert "not valid UTF-8" in config
+        assert "not valid UTF-8" in lock
+        assert "This lock is free" not in lock
+        assert "not valid UTF-8" in loaded(browser, r"lock?name=lossy\udcff")  # as the form of the time range sends it
+        assert "not valid UTF-8" not in loaded(browser, "lock?name=lossy")
