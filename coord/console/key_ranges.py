@@ -34,6 +34,15 @@ def covers(ranges: Sequence[KeyRange], start: bytes, end: bytes) -> bool:
     return False
 
 
+def overlap(first: KeyRange, second: KeyRange) -> KeyRange | None:
+    """Return the keys that two ranges share, always with an end, or None if there are none."""
+    start = max(first[0], second[0])
+    ends = [_end_of(keys) for keys in (first, second) if keys[1] != b"\0"]
+    if not ends:
+        return start, b"\0"
+    return (start, min(ends)) if start < min(ends) else None
+
+
 def _end_of(keys: KeyRange) -> bytes:
     start, end = keys
     return end or start + b"\0"

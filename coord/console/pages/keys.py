@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, Final
@@ -11,6 +12,7 @@ from typing import Any, Final
 from coord import KeyValue, aio
 from coord._core.keys import as_text, prefix_end
 from coord.console.escaping import clip
+from coord.console.key_ranges import KeyRange, overlap
 from coord.console.long_keys import abbreviate, expand
 from coord.console.page import PAGE_SIZE, PageRequest
 from coord.errors import Compacted, PermissionDenied, UsageError
@@ -48,12 +50,10 @@ async def keys(page: PageRequest) -> dict[str, Any]:
 
     try:
         listing = await page.account.cache.get(
-            ("keys", prefix, start), lambda: _list(page.client, prefix, start), feed.revision
+            ("keys", prefix, start), lambda: _list(page.client, prefix, start, prefix_end(prefix)), feed.revision
         )
     except PermissionDenied:
-        # Show where the user's readable ranges begin instead.
-        ranges = [(first, end) for first, end in feed.ranges if feed.restricted and first.startswith(prefix)]
-        listing = Listing({first: _NOT_COUNTED if end == prefix_end(first) else 0 for first, end in ranges})
+        listing = await _list_readable(page.client, prefix, start, feed.ranges if feed.restricted else ())
 
     parts = [part + b"/" for part in prefix.split(b"/")[:-1]]
     crumbs = list(zip(parts, accumulate(parts), strict=True))  # the name and the prefix of each enclosing folder
@@ -92,13 +92,27 @@ def _last_deletion(page: PageRequest, key: bytes, versions: list[KeyValue]) -> i
     return max((revision for revision in deletions if revision <= before), default=0)
 
 
-async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
-    """List one page of a folder, from the key `start`. The page ends early if the time budget is used up.
+async def _list_readable(client: aio.Client, prefix: bytes, start: bytes, ranges: Sequence[KeyRange]) -> Listing:
+    """List one page of a folder of which the user may read only the parts in `ranges`."""
+    entries: dict[bytes, int] = {}
+    for first, end in ranges:
+        if first.startswith(prefix) and end == prefix_end(first):
+            entries[first] = _NOT_COUNTED
+        elif shared := overlap((first, end), (start, prefix_end(prefix))):
+            part = await _list(client, prefix, *shared)
+            for name, count in part.entries.items():
+                entries[name] = _NOT_COUNTED if count else 0  # a subfolder may have further keys
+            if part.next:
+                return Listing(entries, next=part.next)
+    return Listing(entries)
+
+
+async def _list(client: aio.Client, prefix: bytes, start: bytes, end: bytes) -> Listing:
+    """List one page of a folder, from the key `start` up to `end`. The page ends early if the time budget is used up.
 
     Large subfolders are skipped; their size is derived from the number of keys after them.
     """
     entries: dict[bytes, int] = {}
-    end = prefix_end(prefix)
     deadline = time.monotonic() + _TIME_BUDGET
     revision = 0
     skipped = b""  # the subfolder in which the previous batch ended, if any
@@ -131,6 +145,9 @@ async def _list(client: aio.Client, prefix: bytes, start: bytes) -> Listing:
         if entries[name]:
             skipped = name
             start = prefix_end(name)
+            if end != b"\0" and start >= end:  # a readable range may end within the subfolder
+                entries[name] += remaining
+                return Listing(entries)
         else:
             skipped = b""
             start = name + b"\0"

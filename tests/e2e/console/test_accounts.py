@@ -15,7 +15,8 @@ from pydantic import SecretStr, create_model
 import coord
 from coord.console.key_ranges import covers, without_overlaps
 from coord.errors import PermissionDenied
-from tests.e2e.console.pages import hidden_fields, loaded, mounted
+from coord.types import Access
+from tests.e2e.console.pages import hidden_fields, loaded, mounted, section
 from tests.e2e.console.support import add_users, contend, log_in, press, serve
 from tests.support.cli import run_cli
 from tests.support.configs import run_once
@@ -82,6 +83,15 @@ def test_a_login_without_a_csrf_token_or_an_origin_is_refused(store):
         assert browser.post("login", data={"user": "root", "password": "secret"}).status_code == 403
 
 
+@pytest.mark.parametrize("path", ["login", "logout"])
+def test_another_site_can_neither_log_in_nor_log_out(store, path):
+    add_users(store, ann=["team/"])
+    with logged_in(store, "ann") as browser:
+        for headers in ({"Origin": "http://localhost:81"}, {"Origin": "null"}, {"Sec-Fetch-Site": "same-site"}):
+            assert browser.post(path, data={"user": "root", "password": "secret"}, headers=headers).status_code == 403
+        assert "Log out ann" in loaded(browser, "")
+
+
 def test_a_restricted_user_is_told_what_the_console_cannot_know(store, monkeypatch):
     async def deny(*_):
         raise PermissionDenied("permission denied")
@@ -115,6 +125,23 @@ def test_changes_are_listed_once_and_in_order_until_their_permission_is_withdraw
         root.auth.revoke("ann", "other/", prefix=True)
         until(lambda: listed() == ["team/sub/e", "team/c", "team/sub/a"], "only team/ is listed")
         assert ">b<" not in loaded(browser, "keys?prefix=other/")
+
+
+def test_a_folder_in_which_a_readable_range_ends_lists_its_readable_keys(store):
+    for key in ("m/readable", "m/withheld"):
+        store.put(key)
+    add_users(store, ann=[])
+
+    with as_root(store) as root:
+        root.auth.grant("ann", "l", range_end="m/s", access=Access.READ)
+    with logged_in(store, "ann") as browser:
+        tree = section(loaded(browser, "keys?prefix=m/"), "Tree")
+        top = section(loaded(browser, "keys"), "Tree")
+
+    assert ">readable<" in tree
+    assert "withheld" not in tree
+    assert ">m/<" in top
+    assert ">l<" not in top
 
 
 def test_joined_ranges_contain_each_readable_key_once():
