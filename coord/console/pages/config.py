@@ -19,6 +19,7 @@ from coord.types import StoredConfig
 
 _MAX_FIELDS: Final = 10_000
 _MAX_DIFF: Final = 20
+_MAX_LISTED_VALUE: Final = 200
 _MAX_REVIEWED_VALUE: Final = 5000  # of a longer value, the dialog shows only the part that changes
 
 
@@ -96,16 +97,22 @@ def _key(page: PageRequest, field: str) -> bytes:
 
 
 def _diff(
-    page: PageRequest, before: Mapping[str, str], after: Mapping[str, str], limit: int = 200
+    page: PageRequest, before: Mapping[str, str], after: Mapping[str, str], *, review: bool = False
 ) -> list[tuple[str, str | None, str | None]]:
-    """Return the name, old value and new value of the first changed fields, and a row that counts the others."""
+    """Return the name, old value and new value of the first changed fields, and a row that counts the others.
+
+    A `review` has all changed fields, and all that is new in their values.
+    """
     changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
 
+    listed = changed if review else changed[:_MAX_DIFF]
+    limit = _MAX_REVIEWED_VALUE if review else _MAX_LISTED_VALUE
+
     rows = []
-    for name in changed[:_MAX_DIFF]:
-        old, new = page.values.change(_key(page, name), before.get(name), after.get(name), limit)
+    for name in listed:
+        old, new = page.values.change(_key(page, name), before.get(name), after.get(name), limit, review=review)
         rows.append((name, old, new))
-    if len(changed) > _MAX_DIFF:
+    if len(changed) > len(listed):
         rows.append((f"and {len(changed) - _MAX_DIFF:,} more", None, None))
     return rows
 
@@ -278,7 +285,7 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
         button="Roll back",
         text="The rollback is recorded as a new change, so it can be undone.",
         warning=await _check_rollback(page),
-        diff=_diff(page, stored.texts, entry.texts, limit=1000),
+        diff=_diff(page, stored.texts, entry.texts, review=True),
         command=Command("config rollback", [page.text("name"), str(target)]),
         state={"revision": stored.revision, "fields": len(stored.texts)},
     )

@@ -1,5 +1,7 @@
 """In Chromium, a dialog saves what it has shown, keeps what was typed, and says why it did nothing."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -63,6 +65,18 @@ def test_the_review_shows_all_of_a_long_new_value(url, client, visit):
     press(page, "Review change")
 
     expect(dialog(page).locator("pre.good")).to_contain_text("middle")
+
+
+def test_the_review_of_a_rollback_shows_all_that_it_restores(client):
+    config = client.config("/rollback/")
+    texts = {f"field{number}": f"old{number:02}" for number in range(30)} | {"a": "x" * 4000 + "middle" + "x" * 4000}
+    revision = config.update_stored(texts).revision
+    config.update_stored(dict.fromkeys(texts, "new"))
+
+    with mounted(client) as browser:
+        review = loaded(browser, f"actions/rollback?name=/rollback/&to={revision}")
+
+    assert [name for name, text in texts.items() if f"+ {name} = {text}<" not in review] == []
 
 
 def test_a_double_click_does_not_skip_the_review(url, client, visit):
@@ -204,6 +218,29 @@ def test_an_action_that_does_nothing_says_why(url, client, visit):
     confirm("Retry", "Retry", lambda: None, "another job has the same unique key")
     confirm("Purge", "Delete", queue.purge, "has no waiting job")
     confirm("Pause queue", "Pause", queue.pause, "already paused")
+
+
+def test_the_jobs_of_a_crashed_worker_are_listed_and_purged(url, client, visit):
+    queue = client.queue("crashed")
+    queue.put_many(["a", "b", "c"])
+    program = (
+        f"import coord; queue = coord.connect({client.endpoints[0]!r}).queue('crashed')\n"
+        "jobs = [queue.take(), queue.take()]; print(flush=True); input()"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()
+        worker.kill()
+    (lease,) = {job.lease for job in queue.in_progress()}
+    client.lease.revoke(lease)  # instead of waiting for its expiry
+
+    page = visit(url, "queue?name=crashed")
+    expect(page.get_by_role("region", name="Ready").locator("tbody tr")).to_have_count(3)
+
+    page.get_by_role("button", name="Purge").click()
+    expect(dialog(page)).to_contain_text("Delete 3 waiting jobs")
+    press(page, "Delete")
+    expect(page.locator("#toast")).to_contain_text("Deleted 3 waiting jobs")
+    assert queue.depth().total == 0
 
 
 def test_a_refresh_keeps_the_focus_while_a_deadlock_comes_and_goes(url, client, visit):
