@@ -140,6 +140,7 @@ function showPrompt(prompt) {
   prompt.classList.add("new");
   setTimeout(() => prompt.classList.remove("new"), DOUBLE_CLICK_MS);
   (prompt.querySelector(FIELDS) ?? prompt.querySelector(isNextStep ? "h2" : "[data-close]")).focus();
+  dialog.scrollTop = 0; // the focus may be at the end of a long review
 }
 
 async function openDialog(url) {
@@ -156,6 +157,12 @@ async function submit(form) {
   const response = await request(form.getAttribute("action"), { method: "POST", body });
   button.disabled = false;
 
+  // The user has closed the dialog meanwhile, and may be typing in another. Only the outcome of a change matters then.
+  if (!form.closest("dialog[open]")) {
+    if (body.has("confirmed")) toast(reasonOf(response));
+    return refresh();
+  }
+
   if (response.status !== 200 && editor) return returnToEditor(response);
   if (response.prompt) return showPrompt(response.prompt);
   $("#dialog").close();
@@ -163,19 +170,22 @@ async function submit(form) {
   refresh();
 }
 
+function reasonOf({ prompt, text }) {
+  return prompt ? [...prompt.querySelectorAll("p")].map((part) => part.textContent).join(" ") : text;
+}
+
 // Shows the reason for a refusal above what the user has typed.
-async function returnToEditor({ status, prompt, text }) {
+async function returnToEditor(response) {
   // After a conflict, the form must be based on the new state, or it would conflict again.
-  const renewed = status === 409 ? await request(editor.url) : null;
+  const renewed = response.status === 409 ? await request(editor.url) : null;
   if (renewed?.status === 200) {
     const typed = editor.form.querySelectorAll(FIELDS);
     renewed.prompt.querySelectorAll(FIELDS).forEach((field, index) => (field.value = typed[index].value));
     editor.form = renewed.prompt;
   }
 
-  const reasons = prompt ? [...prompt.querySelectorAll("p")].map((part) => part.textContent) : [text];
   const notice = document.createElement("p");
-  Object.assign(notice, { className: "notice bad", role: "alert", textContent: reasons.join(" ") });
+  Object.assign(notice, { className: "notice bad", role: "alert", textContent: reasonOf(response) });
   editor.form.querySelector("[role=alert]")?.remove();
   editor.form.querySelector("h2").after(notice);
   showPrompt(editor.form);

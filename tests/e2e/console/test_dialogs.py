@@ -79,6 +79,35 @@ def test_the_review_of_a_rollback_shows_all_that_it_restores(client):
     assert [name for name, text in texts.items() if f"+ {name} = {text}<" not in review] == []
 
 
+def test_a_long_review_opens_at_its_beginning(url, client, visit):
+    for value in ("old", "new"):
+        client.config("/tall/").update_stored({f"field{number}": value for number in range(20)})
+    page = visit(url, "config?name=/tall/")
+
+    page.get_by_role("button", name="Roll back to this").click()
+
+    expect(dialog(page).locator("h2")).to_be_in_viewport()
+
+
+def test_a_late_response_leaves_the_next_dialog_alone(url, client, visit):
+    client.config("/late/").update_stored({"host": "db1"})
+    page = visit(url, "config?name=/late/")
+    edit(page, "db2")
+    press(page, "Review change")
+    expect(dialog(page)).to_contain_text("+ host = db2")
+
+    held = []
+    page.route("**/actions/save-field", lambda route: held.append(route))
+    press(page, "Save")
+    page.keyboard.press("Escape")
+    edit(page, "typed")
+    held[0].continue_()
+
+    expect(page.locator("#toast")).to_contain_text("Changed host")
+    assert page.get_by_role("textbox", name="Value").count() == 1
+    expect(page.get_by_role("textbox", name="Value")).to_have_value("typed")
+
+
 def test_a_double_click_does_not_skip_the_review(url, client, visit):
     """The second click of a double click has the count 2. It is aimed at Save, wherever that appears."""
     client.config("/double/").update_stored({"workers": "1"})
