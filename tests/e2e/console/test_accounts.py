@@ -51,6 +51,7 @@ def another_tab(page: Page) -> Page:
     return tab
 
 
+@pytest.mark.same_on_etcd
 def test_two_tabs_name_the_user_whose_data_they_show_and_can_always_log_out(store, visit):
     add_users(store, ann=["ann/"], bob=["bob/"])
     with serve(store.endpoints[0]) as url:
@@ -77,6 +78,7 @@ def test_two_tabs_name_the_user_whose_data_they_show_and_can_always_log_out(stor
             expect(tab.get_by_role("button", name="Log in")).to_be_visible()
 
 
+@pytest.mark.same_on_etcd
 def test_a_login_without_a_csrf_token_or_an_origin_is_refused(store):
     add_users(store)
     with mounted(store) as browser:
@@ -84,6 +86,7 @@ def test_a_login_without_a_csrf_token_or_an_origin_is_refused(store):
 
 
 @pytest.mark.parametrize("path", ["login", "logout"])
+@pytest.mark.same_on_etcd
 def test_another_site_can_neither_log_in_nor_log_out(store, path):
     add_users(store, ann=["team/"])
     with logged_in(store, "ann") as browser:
@@ -204,6 +207,7 @@ def test_a_lost_token_is_renewed_and_a_changed_password_ends_the_login(fresh_ser
         assert "renewed" not in page.content()
 
 
+@pytest.mark.same_on_etcd
 def test_an_idle_session_needs_the_token_and_the_password_again(store, monkeypatch):
     add_users(store)
     with logged_in(store, "root") as browser:
@@ -231,6 +235,7 @@ http {{
 """
 
 
+@pytest.mark.same_on_etcd
 def test_behind_nginx_a_user_enters_the_token_logs_in_and_makes_a_change(store, visit, tmp_path):
     def listens(port: Port) -> bool:
         with socket.socket() as probe:

@@ -68,6 +68,7 @@ def test_a_break_is_explained_even_if_its_record_arrives_in_a_later_part(store):
     assert before.extended(replace(whole, events=(record,))).events == whole.events
 
 
+@pytest.mark.same_on_etcd
 def test_leaders_with_json_values_are_named_by_value_and_process(store, visit, capsys):
     values = [json.dumps({"host": "127.0.0.1", "port": port}) for port in (5432, 5433)]
     with store.election("primary").lead(values[0]), serve(store.endpoints[0]) as url:
@@ -85,6 +86,7 @@ def test_leaders_with_json_values_are_named_by_value_and_process(store, visit, c
         expect(page.get_by_role("region", name="Queue now").locator(".badge").first).to_have_text("leader")
 
 
+@pytest.mark.same_on_etcd
 def test_the_graph_tells_apart_containers_and_similar_names(store, visit):
     """Two processes have the same host name and PID. One waits for two locks of the other."""
     names = ["tenant/acme-corp/invoices", "tenant/acme-corp/ledger"]
@@ -101,6 +103,7 @@ def test_the_graph_tells_apart_containers_and_similar_names(store, visit):
         expect(page.get_by_text("Deadlock")).to_have_count(0)
 
 
+@pytest.mark.same_on_etcd
 def test_readers_and_writers_are_named(store):
     lock = store.rwlock("catalog")
     with lock.read():
@@ -161,6 +164,7 @@ def test_a_service_is_lost_even_if_its_drained_instance_goes_last(store, monkeyp
         assert "<b>Service orders</b>" in loaded(browser, "")
 
 
+@pytest.mark.same_on_etcd
 def test_a_leftover_drain_is_listed_but_not_counted(store):
     store.drains("retired").add("a:1", reason="update")
 
@@ -169,6 +173,7 @@ def test_a_leftover_drain_is_listed_but_not_counted(store):
         until(lambda: "name=retired" in loaded(browser, "services"), "the drain's service is listed")
 
 
+@pytest.mark.same_on_etcd
 def test_during_an_outage_time_stands_still_and_the_history_loads_afterwards(fresh_server, visit):
     server = fresh_server()
     with coord.connect(server.endpoint) as store:

@@ -14,7 +14,7 @@ from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import contend, press, serve
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.same_on_etcd]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ import coord
 from tests.e2e.console.pages import follow, loaded, mounted, section
 from tests.e2e.console.support import HTML, serve
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.same_on_etcd]
 
 PIECES = [
     *(b"a", b"b", b" ", b"  ", b"\n", b"\r", b"\t", b"\0", b"\1", b"\2", b"\x7f", b"\xff", b"\xc3", b"\\", b"\\x00"),
@@ -55,13 +55,14 @@ def test_different_byte_strings_look_different_and_markup_stays_text(url, client
         client.put(b"names%d/%s" % (seed, string))
         client.put(f"/values{seed}/{number}", string)
 
+    page = visit(url, "keys")
     for path, selector in (
         (f"keys?prefix=names{seed}/", ".tree a"),
         (f"tail?q=names{seed}/", "tbody a"),
         (f"tail?q=values{seed}/", "tbody td:nth-child(4)"),
         (f"config?name=/values{seed}/", "[aria-label=Fields] pre"),
     ):
-        page = visit(url, path)
+        page.goto(url.partition("?")[0] + path)
         cells = page.locator(selector)
         expect(cells).to_have_count(len(strings))
         texts = cells.all_inner_texts()
@@ -95,10 +96,11 @@ def test_long_values_can_be_read_in_full(url, client, visit):
     for value in values:
         client.put("long", value)
 
+    page = visit(url, "keys?key=long")
     for position, value in enumerate(reversed(values)):
-        page = visit(url, "keys?key=long")
         page.get_by_role("link", name="Show in full").nth(position).click()
         expect(page.locator("pre").first).to_have_text(value)
+        page.go_back()
 
 
 @pytest.mark.parametrize("length", [2500, 17_000])
