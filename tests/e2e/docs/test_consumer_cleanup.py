@@ -1,4 +1,4 @@
-"""The asyncio leader in the election guide stops its consumer, however its term ends."""
+"""The asyncio leader in the election reference stops its consumer, however its term ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The election guide's forms for a library's loop stop the old leader when it is cut off from the server."""
+"""The documented forms for a library's loop stop the old leader when it is cut off from the server."""
 
 from __future__ import annotations
 
