@@ -10,7 +10,8 @@ from unittest.mock import patch
 import pytest
 
 from coord._core.model import KeyValue
-from coord.errors import CallTimeout, CoordError, OutOfBounds, PermissionDenied, WaitTimeout
+from coord.errors import CallTimeout, CoordError, OutcomeUnknown, OutOfBounds, PermissionDenied, WaitTimeout
+from coord.ops import Put, Txn
 from coord.recipes._base.exactly_once.combining import ALONE
 from coord.recipes._base.timeouts import AcquireOptions
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
@@ -124,6 +125,32 @@ def test_the_others_get_their_values_if_the_sender_is_cancelled(world):
     values = finish(world, [program for program in programs if program is not sender])
     assert len(set(values) & set(range(1, CROWD + 1))) == CROWD - 1
     assert stored(world) == CROWD
+
+
+def test_a_request_in_doubt_is_not_repeated_if_its_sender_is_cancelled_during_the_cleanup(world):
+    client, other = world.clients
+    programs = start_adding(client)
+    step_until_combined(world)
+    sender = next(program for program in programs[ALONE:] if not program.over)
+
+    # The request is applied, but its response is lost, and the revision that shows its result is compacted.
+    revision = world.server.machine.store.revision
+    while world.server.machine.store.revision == revision:
+        world.step()
+    for message in list(world.net.messages):
+        world.net.break_off(message)
+    finish(world, [other.start(other.backend.txn(Txn(then=(Put(b"other", b""),)), deadline=None))])
+    world.server.compact()
+
+    with patch.object(client.backend, "withdraw", wraps=client.backend.withdraw) as withdraw:
+        while not withdraw.called:
+            assert not sender.over
+            world.step()
+    world.cancel(sender)
+
+    results = finish(world, programs)
+    assert stored(world) == CROWD
+    assert isinstance(results[-1], OutcomeUnknown)
 
 
 def test_in_an_outage_the_waiting_callers_have_no_effect(world):
