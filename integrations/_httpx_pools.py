@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, ref
 
 ADDRESSES_PER_POOL: Final = 10
 MAX_POOLS: Final = 10
@@ -26,19 +26,27 @@ class Pool:
         transport: The transport.
         addresses: When each of its addresses was last called.
         requests: How many requests are waiting for their response.
-        responses: The responses, which may be streamed long after their request.
     """
 
     def __init__(self, transport: Any) -> None:
         self.transport = transport
         self.addresses: dict[str, float] = {}
         self.requests = 0
-        self.responses: WeakSet[Any] = WeakSet()
+        self._responses: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()  # by stream
+
+    def track(self, response: Any) -> None:
+        """Keep the pool open for a response, which may be streamed long after its request."""
+        self._responses[response.stream] = ref(response)
 
     def is_in_use(self) -> bool:
         """Return whether closing the transport could disturb a caller."""
-        # `responses` changes only during a request, so it can be iterated once there is none.
-        return bool(self.addresses or self.requests or not all(response.is_closed for response in self.responses))
+        if self.addresses or self.requests:
+            return True
+
+        # Responses are added only during a request, so they can be iterated now.
+        # A stream outlives its response if another transport has moved it into a new one.
+        responses = [reference() for reference in self._responses.values()]
+        return any(response is None or not response.is_closed for response in responses)
 
 
 class Pools:
@@ -57,7 +65,7 @@ class Pools:
 
     @contextmanager
     def use(self, address: str) -> Iterator[Pool]:
-        """Provide the pool for one request. The caller adds the response to it."""
+        """Provide the pool for one request. The caller passes the response to its `track`."""
         with self._lock:
             pool = self._pool_of(address)
             pool.addresses[address] = time.monotonic()

@@ -108,7 +108,7 @@ class _Transport:
     def _send(self, request: Any, service: str) -> Any:
         with self._inner.use(request, service) as pool:
             response = pool.transport.handle_request(request)
-            pool.responses.add(response)
+            pool.track(response)
             return response
 
     def close(self) -> None:
@@ -147,7 +147,7 @@ class _AsyncTransport:
     async def _send(self, request: Any, service: str) -> Any:
         with self._inner.use(request, service) as pool:
             response = await pool.transport.handle_async_request(request)
-            pool.responses.add(response)
+            pool.track(response)
             return response
 
     async def aclose(self) -> None:

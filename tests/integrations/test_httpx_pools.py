@@ -107,11 +107,24 @@ def test_the_connections_to_departed_instances_are_closed(fleet, get):
     until(lambda: get().is_success and fleet.open == 1, "only the connection to the last instance is left")
 
 
-def test_a_pool_is_not_closed_under_a_streamed_response(fleet, monkeypatch):
+class Wrapper(httpx.BaseTransport):
+    """Returns a response of its own with the same stream, as a transport that caches or traces does."""
+
+    def __init__(self):
+        self._inner = transport()
+        self.close = self._inner.close
+
+    def handle_request(self, request):
+        response = self._inner.handle_request(request)
+        return httpx.Response(response.status_code, headers=response.headers, stream=response.stream)
+
+
+@pytest.mark.parametrize("make_transport", [transport, Wrapper])
+def test_a_pool_is_not_closed_under_a_streamed_response(fleet, monkeypatch, make_transport):
     monkeypatch.setattr(_httpx_pools, "KEEPALIVE_SECONDS", 0)
     monkeypatch.setattr("coord.integrations.httpx._SWEEP_SECONDS", 0)
 
-    client = httpx.Client(mounts={"all://*.coord.internal": transport()})
+    client = httpx.Client(mounts={"all://*.coord.internal": make_transport()})
     with client, client.stream("GET", URL + "slow") as response:
         client.get(URL)
         fleet.go_on.set()
