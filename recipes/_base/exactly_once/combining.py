@@ -13,6 +13,7 @@ As in `coord.recipes._base.admission`, there is no mutex, which Ctrl-C could lea
 from __future__ import annotations
 
 import copy
+import threading
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Hashable, Sequence
@@ -117,6 +118,9 @@ class _Line(deque[_Call[S]]):
 
 _clients: Final = BackendLocal(dict[Hashable, _Line[Any]])
 
+_blocked_threads: Final[set[int]] = set()
+"""The threads that are in a line. In one, their signal handlers would wait behind the interrupted call."""
+
 
 class CombinedLog(ChangeLog[S]):
     """A `ChangeLog` whose changes are amounts, of which several can be stored as one.
@@ -142,7 +146,8 @@ class CombinedLog(ChangeLog[S]):
         group = (self._key, self.rules)
 
         in_line = len(lines.get(group, ()))
-        if in_line < ALONE and in_line + admission.count(backend, self._key, admission.MAX_UPDATES) < ALONE:
+        is_few = in_line < ALONE and in_line + admission.count(backend, self._key, admission.MAX_UPDATES) < ALONE
+        if is_few or (thread := threading.get_ident()) in _blocked_threads:
             return await self.update(
                 lambda state, now: self.apply(state, amount, now),
                 lambda now: self.describe((amount,), now),
@@ -154,6 +159,8 @@ class CombinedLog(ChangeLog[S]):
         line = lines.get(group) or lines.setdefault(group, _Line())
         asked_at = backend.now()
         try:
+            if backend.blocks_thread:
+                _blocked_threads.add(thread)
             line.append(own)
             while (result := await _wait_in_line(backend, own, line, deadline, asked_at)) is None:
                 grace = admission.grace_end(backend.now(), asked_at)
@@ -171,6 +178,7 @@ class CombinedLog(ChangeLog[S]):
                 _abandon(last_batch, backend)
                 if lines.get(group) is line:
                     lines.pop(group, None)  # a race with a new caller can only leave two lines for a while
+            _blocked_threads.discard(thread)  # if Ctrl-C prevents this, the thread merely sends its own requests
 
         if isinstance(result, CoordError):
             raise copy.copy(result) from result.__cause__  # a shared exception would collect every traceback

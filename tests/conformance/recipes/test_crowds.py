@@ -11,13 +11,16 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import coord
 from coord.errors import AlreadyDone, ClosedError, OutOfBounds
 from coord.events import CallEnded
+from coord.recipes._base.exactly_once import combining
 from coord.recipes._base.ownership import wait_queue
+from coord.recipes.counter import StoredCounter
 from tests.support.caller_limits import callers_limited_to
 from tests.support.waiting import in_thread, until
 
@@ -204,3 +207,21 @@ def test_threads_share_the_bounds_of_a_counter(endpoint: str, prefix: bytes) -> 
         left = [value for value in pool.map(take, range(400)) if value is not None]
 
     assert sorted(left) == list(range(300))
+
+
+def test_a_signal_handler_does_not_wait_behind_the_addition_that_it_interrupts(endpoint: str, prefix: bytes) -> None:
+    send = StoredCounter._send
+    handled = []
+
+    async def interrupted(*arguments: Any) -> Any:
+        if not handled:
+            handled.append(True)
+            handled.append(counter.add(10))  # as a handler does, in the middle of the call
+        return await send(*arguments)
+
+    with coord.connect(endpoint, namespace=prefix, timeout=10) as client:
+        counter = client.counter("n")
+        with patch.object(combining, "ALONE", 0), patch.object(StoredCounter, "_send", interrupted):
+            assert counter.add() == 11
+
+    assert handled == [True, 10]
