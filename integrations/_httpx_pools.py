@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
-from weakref import WeakKeyDictionary, ref
+from weakref import ref
 
 ADDRESSES_PER_POOL: Final = 10
 MAX_POOLS: Final = 10
@@ -32,20 +32,20 @@ class Pool:
         self.transport = transport
         self.addresses: dict[str, float] = {}
         self.requests = 0
-        self._responses: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()  # by stream
+        self._responses: dict[ref[Any], ref[Any]] = {}  # by stream
 
     def track(self, response: Any) -> None:
         """Keep the pool open for a response, which may be streamed long after its request."""
-        self._responses[response.stream] = ref(response)
+        # The callback is written in C, unlike that of a weak container, which could swallow a Ctrl-C.
+        self._responses[ref(response.stream, self._responses.pop)] = ref(response)
 
     def is_in_use(self) -> bool:
         """Return whether closing the transport could disturb a caller."""
         if self.addresses or self.requests:
             return True
 
-        # Responses are added only during a request, so they can be iterated now.
         # A stream outlives its response if another transport has moved it into a new one.
-        responses = [reference() for reference in self._responses.values()]
+        responses = [reference() for reference in dict(self._responses).values()]
         return any(response is None or not response.is_closed for response in responses)
 
 
