@@ -4,7 +4,7 @@ A caller sends its own request unless many others are already updating the same 
 first caller in the line is its *sender*, and updates the value for everyone in it. If the sender is cancelled or runs
 out of time, the next caller takes over, and finds out with the same receipt what has become of the request.
 
-A call is part of a request only from the moment at which that is computed. Callers are combined only after the server
+A call that gives up before its request is sent is left out of it. Callers are combined only after the server
 has answered the line's last request, so in an outage they stay in memory, where giving up has no effect.
 
 As in `coord.recipes._base.admission`, there is no mutex, which Ctrl-C could leave in the wrong state.
@@ -81,6 +81,10 @@ class _Batch(Handover[S]):
         self.accepted = accepted
         self.now = now
         return state if accepted else None
+
+    def is_outdated(self) -> bool:
+        """Return whether one of the accepted calls has given up."""
+        return any(call.left for call in self.accepted)
 
     def describe(self, now: int) -> bytes:
         """Return the accepted calls as one change."""

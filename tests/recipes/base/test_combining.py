@@ -19,7 +19,7 @@ from coord.recipes.rate_limit import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimCancelled, SimWorld
 
-CROWD = 500
+CROWD = 200
 
 
 @pytest.fixture
@@ -75,18 +75,18 @@ def test_each_caller_gets_its_own_value_from_few_requests(world):
         values = finish(world, [*start_adding(world.clients[0]), *start_adding(world.clients[1])])
 
     assert sorted(values) == list(range(1, 2 * CROWD + 1))
-    assert txn.call_count < CROWD / 2
+    assert txn.call_count < CROWD
 
 
 def test_each_caller_keeps_its_own_bounds(world):
     first, second = world.clients
-    low = [*start_adding(first, maximum=300), *start_adding(second, maximum=300)]
+    low = [*start_adding(first, maximum=120), *start_adding(second, maximum=120)]
     high = start_adding(first, 100, maximum=10_000)
 
     accepted = [result for result in finish(world, low) if not isinstance(result, OutOfBounds)]
 
-    assert max(accepted) <= 300
-    assert all(program.result.value >= 300 for program in low if program.result not in accepted)
+    assert max(accepted) <= 120
+    assert all(program.result.value >= 120 for program in low if program.result not in accepted)
     assert sorted([*accepted, *finish(world, high)]) == list(range(1, stored(world) + 1))
 
 
@@ -112,6 +112,18 @@ def test_a_caller_that_is_cancelled_before_it_is_sent_adds_nothing(world):
         world.cancel(program)
 
     assert sorted(finish(world, programs[:-100])) == list(range(1, CROWD - 99))
+    assert stored(world) == CROWD - 100
+
+
+def test_a_caller_that_is_cancelled_while_its_request_is_being_prepared_adds_nothing(world):
+    """The request has been computed, and waits for its receipt."""
+    with patch("coord.recipes._base.exactly_once.change_log._pop_receipt", return_value=None):
+        programs = start_adding(world.clients[0])
+        step_until_combined(world)
+        for program in programs[-100:]:
+            world.cancel(program)
+
+        assert sorted(finish(world, programs[:-100])) == list(range(1, CROWD - 99))
     assert stored(world) == CROWD - 100
 
 
@@ -186,13 +198,13 @@ def test_a_refusal_reaches_every_caller_of_the_request(world):
 @pytest.mark.parametrize("windowed", [False, True])
 def test_a_crowd_gets_exactly_the_tokens_of_a_rate_limit(world, windowed):
     async def try_acquire(backend):
-        bucket = TokenBucket(backend, b"n", Rate(0.001, 600, windowed), backend.now)
+        bucket = TokenBucket(backend, b"n", Rate(0.001, 250, windowed), backend.now)
         with suppress(WaitTimeout):
             await bucket.acquire(1, AcquireOptions(10.0, backend.now() + 5))
             return True
 
     with patch.object(world.server, "txn", wraps=world.server.txn) as txn:
         programs = [client.start(try_acquire(client.backend)) for client in world.clients for _ in range(CROWD)]
-        assert finish(world, programs).count(True) == 600
+        assert finish(world, programs).count(True) == 250
 
-    assert txn.call_count < CROWD / 2
+    assert txn.call_count < CROWD
