@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -61,8 +62,19 @@ class Faults:
         if isinstance(result, grpc.aio.Call):
             result.add_done_callback(lambda call: self._record(run_blocking(call.code())))  # known, so it never waits
         elif isinstance(result, grpc.Future):
-            result.add_done_callback(lambda call: self._record(call.code()))
+            self._follow(result)
         return result
+
+    def _follow(self, future: Any) -> None:
+        """Record the status of a future without keeping it alive, because gRPC cancels one that the program drops."""
+        reference = weakref.ref(future)
+
+        def record() -> None:
+            call = reference()
+            self._record(StatusCode.CANCELLED if call is None else call.code())
+
+        if not future.add_callback(record):  # it has already ended
+            record()
 
     def _record(self, status: Any) -> None:
         if status not in ANSWERS:

@@ -151,6 +151,26 @@ async def test_an_instance_that_hangs_is_ejected_however_it_is_called(coord_clie
                 pass
 
 
+def test_a_future_that_the_program_drops_is_cancelled(coord_client):
+    called = threading.Event()
+    ended = threading.Event()
+
+    def find(_request, context):
+        context.add_callback(ended.set)
+        called.set()
+        ended.wait()
+
+    handler = grpc.method_handlers_generic_handler("Orders", {"Find": grpc.unary_unary_rpc_method_handler(find)})
+    with serving(services=[handler]) as address, ExitStack() as stack:
+        stack.callback(ended.set)
+        coord_client.register("orders", address).open()
+        future = stack.enter_context(channel("orders")).unary_unary("/Orders/Find").future(b"")
+        assert called.wait(PATIENCE)
+
+        del future
+        assert ended.wait(PATIENCE)
+
+
 def test_an_instance_that_answers_not_found_keeps_getting_calls(coord_client):
     """With outlier detection, gRPC would eject it after a second, and for five seconds."""
 
