@@ -123,6 +123,23 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
 
 
+def test_an_instance_that_hangs_is_ejected_while_none_is_registered(coord_client):
+    end = threading.Event()
+    with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
+        stack.callback(end.set)
+        registrations = [coord_client.register("orders", address).open() for address in (good, hanging)]
+        orders = stack.enter_context(channel("orders"))
+        orders.get_state()  # the channel learns both addresses
+
+        for registration in registrations:
+            registration.close()
+        until(lambda: not orders._view.instances, "the channel sees no instance")
+
+        check = orders.unary_unary(CHECK)
+        until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
+        until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
+
+
 @pytest.mark.parametrize("style", ["future", "asyncio", "cancelled", "stream"])
 async def test_an_instance_that_hangs_is_ejected_however_it_is_called(coord_client, style):
     async def succeeds():
