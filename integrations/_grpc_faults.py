@@ -2,7 +2,8 @@
 
 gRPC's outlier detection counts every status but OK, so one NOT_FOUND could eject a healthy instance. With a minimum of
 two calls, a caller that waits for each timeout would never eject a hung one. A channel therefore uses the detection
-only for some time after a call has failed in a way that may be the fault of its instance.
+only for some time after a call has failed in a way that may be the fault of its instance. One that retries calls, or
+that has several groups of addresses, always uses it.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -48,6 +49,11 @@ def serving(credentials: Any = None, host: str = "127.0.0.1", services: Any = ()
     server.start()
     yield f"{host}:{port}"
     server.stop(grace=0).wait()
+
+
+def finding(find):
+    """The `services` of a server whose method "/Orders/Find" calls `find`."""
+    return [grpc.method_handlers_generic_handler("Orders", {"Find": grpc.unary_unary_rpc_method_handler(find)})]
 
 
 def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Client) -> None:
@@ -177,8 +183,7 @@ def test_a_future_that_the_program_drops_is_cancelled(coord_client):
         called.set()
         ended.wait()
 
-    handler = grpc.method_handlers_generic_handler("Orders", {"Find": grpc.unary_unary_rpc_method_handler(find)})
-    with serving(services=[handler]) as address, ExitStack() as stack:
+    with serving(services=finding(find)) as address, ExitStack() as stack:
         stack.callback(ended.set)
         coord_client.register("orders", address).open()
         future = stack.enter_context(channel("orders")).unary_unary("/Orders/Find").future(b"")
@@ -194,10 +199,7 @@ def test_an_instance_that_answers_not_found_keeps_getting_calls(coord_client):
     def not_found(_request, context):
         context.abort(grpc.StatusCode.NOT_FOUND, "no such order")
 
-    def orders(find):
-        return [grpc.method_handlers_generic_handler("Orders", {"Find": grpc.unary_unary_rpc_method_handler(find)})]
-
-    with serving(services=orders(lambda *_: b"7")) as first, serving(services=orders(not_found)) as second:
+    with serving(services=finding(lambda *_: b"7")) as first, serving(services=finding(not_found)) as second:
         coord_client.register("orders", first).open()
         coord_client.register("orders", second).open()
 
@@ -208,6 +210,45 @@ def test_an_instance_that_answers_not_found_keeps_getting_calls(coord_client):
             after_two_intervals = time.monotonic() + 2.5
             while time.monotonic() < after_two_intervals:
                 assert {status_of(find) for _ in range(2)} == {b"7", grpc.StatusCode.NOT_FOUND}
+
+
+def test_an_instance_is_ejected_although_retries_hide_its_failures(coord_client):
+    refusals = []
+
+    def refuse(request, context):
+        refusals.append(request)
+        context.abort(grpc.StatusCode.UNAVAILABLE, "overloaded")
+
+    def is_avoided():
+        refusals.clear()
+        return all(status_of(find) == b"7" for _ in range(6)) and not refusals
+
+    with serving(services=finding(lambda *_: b"7")) as good, serving(services=finding(refuse)) as refusing:
+        coord_client.register("orders", good).open()
+        with channel("orders", idempotent=["Orders"]) as orders:
+            find = partial(orders.unary_unary("/Orders/Find"), wait_for_ready=True)
+            coord_client.register("orders", refusing).open()
+            until(lambda: status_of(find) and refusals, "the refusing instance gets a call")
+            until(is_avoided, "it gets no more calls")
+
+
+def test_a_fault_does_not_make_a_large_service_forget_its_live_instance(coord_client):
+    def find(request, context):
+        return context.abort(grpc.StatusCode.INTERNAL, "a bug") if request else b"7"
+
+    with serving(services=finding(find)) as live, ExitStack() as stack:
+        coord_client.register("orders", live).open()
+        for _ in range(39):
+            closed = stack.enter_context(socket.socket())
+            closed.bind(("127.0.0.1", 0))
+            coord_client.register("orders", f"127.0.0.1:{closed.getsockname()[1]}").open()
+
+        for _ in range(5):  # a channel that has forgotten it may still choose its group by chance
+            call = stack.enter_context(channel("orders")).unary_unary("/Orders/Find")
+            assert call(b"", wait_for_ready=True) == b"7"
+            with pytest.raises(grpc.RpcError, match="a bug"):
+                call(b"fail")
+            assert status_of(call) == b"7"
 
 
 def test_the_delay_between_connection_attempts_is_limited(
