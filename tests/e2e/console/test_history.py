@@ -40,16 +40,16 @@ def store(fresh_server) -> Iterator[coord.Client]:
 
 
 @pytest.fixture
-def replays(monkeypatch) -> list[str | None]:
+def replays(monkeypatch) -> list[bytes | str | None]:
     """The names of the replays so far. Overlapping ones are listed as "overlap"."""
-    names: list[str | None] = []
+    names: list[bytes | str | None] = []
     original = coord.aio.Client.history
     running = asyncio.Lock()
 
-    async def history(self: coord.aio.Client, name: str | None, **options: Any) -> Any:
+    async def history(self: coord.aio.Client, name: bytes | None, **options: Any) -> Any:
         names.append("overlap" if running.locked() else name)
         async with running:
-            await asyncio.sleep(0.3 * (name == "slow"))
+            await asyncio.sleep(0.3 * (name == b"slow"))
             return await original(self, name, **options)
 
     monkeypatch.setattr(coord.aio.Client, "history", history)
@@ -179,7 +179,7 @@ def test_a_history_is_replayed_once_and_never_by_a_refresh(store, replays):
         for path in paths:
             loaded(browser, path)
 
-    assert replays == ["slow", None]
+    assert replays == [b"slow", None]
 
 
 def test_users_see_only_the_history_that_they_may_read(store):

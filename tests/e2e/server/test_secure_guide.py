@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
 PATIENCE = 90
 USER = 1000
 QUOTA = 3_000_000_000
-GUIDES = "".join((ROOT / f"docs/operations/{name}.md").read_text() for name in ("production", "secure-cluster"))
+GUIDES = "".join((ROOT / f"docs/{name}.md").read_text() for name in ("manual/production", "operations/secure-cluster"))
 MOVE_ASIDE = code_blocks("cluster.md", "Replace a member")[0]
 
 APPLICATION = """
