@@ -11,7 +11,7 @@ from typing import Any
 
 from coord.recipes.config.model.nodes import Record, find_field
 from coord.recipes.config.model.paths import parent_paths
-from coord.recipes.config.model.settings_classes import source_order_warning, stored_first_variant
+from coord.recipes.config.model.settings_classes import source_order_problem, stored_first_variant
 from coord.recipes.config.model.values import nested_values, secrets_in, value_at
 from coord.recipes.config.reading.encoding import json_or_text, json_values
 from coord.recipes.config.reading.merging import ENVIRONMENT_ORIGIN, FILE_ORIGIN
@@ -46,7 +46,7 @@ class Provenance:
         self._values, origins = layers.stack(texts)
         self._variables = {path for path, origin in origins.items() if origin == ENVIRONMENT_ORIGIN}
         self._external = {path for path, origin in origins.items() if origin in (FILE_ORIGIN, ENVIRONMENT_ORIGIN)}
-        self._order_warning = cache(source_order_warning)  # a class may read its files when it is asked
+        self._order_problem = cache(source_order_problem)  # a class may read its files when it is asked
         self._contents_of = cache(self._find_contents)  # thousands of secrets may have the same scope
 
         self._paths_in: dict[str, set[str]] = defaultdict(set)
@@ -61,7 +61,7 @@ class Provenance:
         if place.settings is None:
             return False
 
-        prefers_own_sources = stored_first_variant(place.settings) or self._order_warning(place.settings)
+        prefers_own_sources = stored_first_variant(place.settings) or self._order_problem(place.settings)
         return bool(prefers_own_sources) or not self.has(place)
 
     def has_external(self, place: Place) -> bool:

@@ -182,6 +182,18 @@ def test_a_path_cannot_compete_with_an_integer_key(tmp_path, path):
         assert config.update({path: 2}).fields == (path,)
 
 
+@pytest.mark.parametrize("key", ["on", "NO", "True"])
+def test_a_path_cannot_compete_with_a_key_that_yaml_reads_as_a_boolean(tmp_path, key):
+    file = tmp_path / "app.yaml"
+    file.write_text(f"hooks: {{{key}: build, 'yes': build}}")
+
+    with coord.config("/app/", file=file) as config:
+        with pytest.raises(ConfigInvalid, match="key is a boolean"):
+            config.update({f"hooks/{key}": "deploy"})
+
+        assert config.update({"hooks/yes": "deploy"}).new["hooks"]["yes"] == "deploy"
+
+
 @dataclass(eq=False)
 class Host:
     port: int = 1
