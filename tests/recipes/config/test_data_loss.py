@@ -159,6 +159,31 @@ def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Pa
         assert opened.error is None
 
 
+@pytest.mark.parametrize(
+    ("saved", "revision", "is_copied"),
+    [
+        ({"level": "4", "region": "north"}, 1, True),  # one field was set again after a loss
+        ({"level": "6", "name": "production"}, 1000, True),  # a backup was restored
+        ({"level": "5", "name": "production"}, 1000, False),  # the same values were stored on another server
+        ({"level": "4"}, 1, False),  # the process was stopped during ordinary changes
+    ],
+)
+def test_a_starting_process_keeps_a_copy_of_a_cache_file_with_lost_values(
+    coord_client: Any, tmp_path: Path, saved: dict[str, str], revision: int, is_copied: bool
+) -> None:
+    coord_client.config("/app/").update_stored({"level": "5", "name": "production"})
+    file = tmp_path / "app.json"
+    content = json.dumps({"format": 1, "of": "/app/", "namespace": "", "revision": revision, "state": saved})
+    file.write_text(content)
+
+    for _ in range(2):  # the second start must not replace the copy
+        coord_client.config("/app/", cache_file=file).open().close()
+
+    assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
+    copies = [copy.read_text() for copy in tmp_path.glob("app.json.previous")]
+    assert copies == ([content] if is_copied else [])
+
+
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_only_the_history_shows_that_a_missed_removal_was_meant(client: Client, is_recorded: bool) -> None:
     """The follower reads the store again, as in a forked worker, and finds that the last values are gone."""
