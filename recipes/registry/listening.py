@@ -202,7 +202,9 @@ def id_of_address(address: str, layout: Layout) -> str:
 
     It depends on the hostname too, because hosts can share an address, such as 127.0.0.1.
     """
-    name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
+    # A hash would let anyone test guesses of the password. `without_credentials` may remove the port too.
+    without_login = re.sub(r"(?<=://)[^/?#]*@", "", address, count=1)
+    name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{without_login}-{socket.gethostname()}")
     pattern = FOREIGN_LAYOUTS[layout].id if layout in FOREIGN_LAYOUTS else ID_PATTERN
     has_credentials = without_credentials(address) != address  # an ID is shown where the address is redacted
     is_too_long = layout == "skydns" and len(name) > MAX_DNS_LABEL

@@ -128,6 +128,14 @@ def test_an_ordinary_default_id_shows_the_address():
     assert listening.id_of_address("127.0.0.1:80", "coord").startswith("127.0.0.1-80-")
 
 
+def test_the_default_id_depends_on_the_port_but_not_on_the_password():
+    def ids(*addresses):
+        return {listening.id_of_address(address, "coord") for address in addresses}
+
+    assert len(ids("amqp://ana:secret@broker:1", "amqp://ana:gu@ess@broker:1")) == 1
+    assert len(ids("amqp://ana:secret@broker:1", "amqp://ana:secret@broker:2", "http://h:1/@a", "http://h:2/@a")) == 4
+
+
 def test_a_port_without_its_colon_is_refused(coord_client, monkeypatch):
     with pytest.raises(coord.UsageError, match="write ':8000'"):
         coord_client.serving("orders", "8000")
