@@ -108,6 +108,10 @@ def test_health_and_fencing(shop: Shop) -> None:
         fenced = intercept(orders, FenceInterceptor(held))
         fence = fenced.unary_unary("/shop.Orders/Fence", response_deserializer=Int64Value.FromString)
         assert fence(b"", metadata=[("shop", "1")]).value == held.fence
+        assert fence(b"", metadata=fence_metadata(held)).value == held.fence
+
+        with shop.client.lock("prices") as other, pytest.raises(coord.UsageError, match="tokens of two locks"):
+            fence(b"", metadata=fence_metadata(other))
 
 
 test_works, test_server_restarted, test_clean_shutdown, test_holder_killed = SITUATIONS
