@@ -18,7 +18,7 @@ import pytest
 from django.core.handlers.base import BaseHandler
 from django.core.management import call_command
 from django.test import override_settings
-from sqlalchemy import make_url
+from sqlalchemy import NullPool, create_engine, make_url
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import coord
@@ -223,6 +223,25 @@ def test_sqlalchemy_refuses_other_isolation_levels_on_mysql(bank: Bank, level: s
     bank.engine = bank.engine.execution_options(isolation_level=level)
     with pytest.raises(UsageError, match=level):
         bank.deposit()
+
+
+@on("sqlalchemy-postgresql", "sqlalchemy-mysql", "sqlalchemy-sqlite")
+def test_sqlalchemy_refuses_the_autocommit_of_the_driver(bank: Bank) -> None:
+    options: dict[str, Any] = {
+        "postgresql": {"connect_args": {"autocommit": True}},
+        "mysql": {
+            "connect_args": {
+                "autocommit": True,
+                "init_command": "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+            }
+        },
+        "sqlite": {"connect_args": {"isolation_level": None}},
+    }
+    bank.engine = create_engine(bank.url, poolclass=NullPool, **options[bank.url.get_backend_name()])
+
+    with pytest.raises(UsageError, match="driver commits each statement"):
+        bank.deposit()
+    assert bank.balance() == 0
 
 
 @on("django-mysql")
