@@ -8,7 +8,8 @@ from contextlib import ExitStack
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from tests.e2e.console.support import launch_browser
+import coord
+from tests.e2e.console.support import launch_browser, serve
 
 expect.set_options(timeout=30_000)
 
@@ -19,6 +20,18 @@ def browser() -> Iterator[Browser]:
         pytest.skip("chromium is not installed")
     with launch_browser() as launched:
         yield launched
+
+
+@pytest.fixture(scope="module")
+def url(endpoint: str) -> Iterator[str]:
+    with serve(endpoint) as printed:
+        yield printed
+
+
+@pytest.fixture
+def client(endpoint: str) -> Iterator[coord.Client]:
+    with coord.connect(endpoint) as connected:
+        yield connected
 
 
 @pytest.fixture

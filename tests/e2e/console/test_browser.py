@@ -36,18 +36,6 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.process
 
 
-@pytest.fixture(scope="module")
-def url(endpoint: str) -> Iterator[str]:
-    with serve(endpoint) as printed:
-        yield printed
-
-
-@pytest.fixture
-def client(endpoint: str) -> Iterator[coord.Client]:
-    with coord.connect(endpoint) as connected:
-        yield connected
-
-
 def load(page: Page, url: str) -> None:
     """Open a page once its data has loaded."""
     until(lambda: "Loading…" not in page.request.get(url).text(), f"{url} has loaded")

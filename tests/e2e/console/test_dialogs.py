@@ -2,31 +2,17 @@
 
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
 from playwright.sync_api import Page, expect
 from pydantic import SecretStr, create_model
 
-import coord
 from tests.e2e.console.pages import hidden_fields, loaded, mounted
-from tests.e2e.console.support import contend, press, serve
+from tests.e2e.console.support import contend, press
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.same_on_etcd]
-
-
-@pytest.fixture(scope="module")
-def url(endpoint: str) -> Iterator[str]:
-    with serve(endpoint) as printed:
-        yield printed
-
-
-@pytest.fixture
-def client(endpoint: str) -> Iterator[coord.Client]:
-    with coord.connect(endpoint) as connected:
-        yield connected
 
 
 def dialog(page: Page):

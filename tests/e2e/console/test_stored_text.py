@@ -3,14 +3,12 @@
 import random
 import re
 import unicodedata
-from collections.abc import Iterator
 
 import pytest
 from playwright.sync_api import expect
 
-import coord
 from tests.e2e.console.pages import follow, loaded, mounted, section
-from tests.e2e.console.support import HTML, serve
+from tests.e2e.console.support import HTML
 
 pytestmark = [pytest.mark.process, pytest.mark.same_on_etcd]
 
@@ -19,18 +17,6 @@ PIECES = [
     *(b"x20", b"\\xff", b"&amp;", b"&", b"<b>", b"<!--", HTML.replace(b"/", b"")),
     *(text.encode() for text in ("\xe9", "e\u0301", "\xa0", "\u200b", "\u202e", "\ufe0f", "\ufffd")),
 ]
-
-
-@pytest.fixture(scope="module")
-def url(endpoint: str) -> Iterator[str]:
-    with serve(endpoint) as printed:
-        yield printed
-
-
-@pytest.fixture
-def client(endpoint: str) -> Iterator[coord.Client]:
-    with coord.connect(endpoint) as connected:
-        yield connected
 
 
 def similar_strings(seed: int) -> list[bytes]:
