@@ -164,6 +164,19 @@ def test_typed_paused_and_gated_queues(client):
             assert job.item == item
 
 
+@pytest.mark.parametrize("stored", ARCHIVES[1:], indirect=True, ids=lambda path: path.name.removesuffix(".tar.gz"))
+def test_successors_and_named_arrivals(client):
+    """The first release has neither."""
+    assert [client.latch("named", 3).arrive(name) for name in "ab"] == [2, 1]
+
+    queue = client.queue("refreshes")
+    [running] = queue.in_progress()
+    client.lease.revoke(running.lease)
+    for item in ("running", "successor"):
+        with queue.take(timeout=PATIENCE) as job:
+            assert job.item == item
+
+
 def test_runs(client):
     assert client.once("migrated").run(lambda: "again") == {"tables": 3}
     assert client.unique("mailed", period=CENTURY).run(lambda: "again") is None

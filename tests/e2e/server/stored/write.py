@@ -29,6 +29,7 @@ import time
 import urllib.request
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 import coord
@@ -78,14 +79,19 @@ def write_jobs(client):
     queue.put(b"\x00bytes", dedup_key="request-1")
     queue.put_many(["first of two", "second of two"])
     queue.put("urgent", priority=1)
-    queue.put("delayed", delay=CENTURY)
+    queue.put("delayed", delay=timedelta(seconds=CENTURY))
     queue.put("due", delay=0.001)
 
     client.queue("typed", model=Mail).put(Mail("ada", copies=2))
     client.queue("paused").put("held back")
     client.queue("paused").pause()
     client.queue("gated", gate=coord.QueueGate(count=2)).put("one of two")
-    return taken
+
+    refreshes = client.queue("refreshes", ttl=TTL)
+    refreshes.put("running", unique_key="index")
+    running = refreshes.take()
+    refreshes.put("successor", unique_key="index", rerun=True)
+    return taken, running
 
 
 def write_runs(client):
@@ -114,6 +120,7 @@ def write_counts(client, other):
     client.event("cleared").clear()
     client.latch("shards", 3).count_down()
     client.latch("finished", 1).count_down()
+    client.latch("named", 3).arrive("a")
 
     party = threading.Thread(target=client.barrier("passed", 2).wait)
     party.start()
