@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from benchmarks import etcd_clients
-from benchmarks.measuring import FLOOR, number
+from benchmarks.measuring import FLOOR, SERVERS, number
 from benchmarks.results import Results, Series, Suite, advantage, medians
 from benchmarks.suites.discovery import KAZOO
 from benchmarks.suites.disks import delayed
@@ -50,9 +50,27 @@ def versus_rows(figures: dict[str, Series], other: str = "etcd") -> list[list[st
     ]
 
 
-def server_floor_rows(figures: dict[str, Series]) -> list[list[str]]:
-    floors = ["floor's ratio", *(ratio(series, "etcd", subject=FLOOR) for series in figures.values())]
-    return [[*row, floor] for row, floor in zip(versus_rows(figures), floors, strict=True)]
+def floor_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each figure that the floor has, with its ratio to coord."""
+    return [["", FLOOR, "ratio"]] + [
+        [f"{label} ({series['unit']})", value(series, FLOOR), ratio(series, "coord", subject=FLOOR)]
+        for label, series in figures.items()
+        if FLOOR in series["rounds"]
+    ]
+
+
+def gap_rows(figures: dict[str, Series]) -> list[list[str]]:
+    """Return a row for each fault, with the longest gap of any workload on each server, and the total of each count."""
+    gaps = [medians(series) for series in figures.values() if series["unit"] == "s"]
+    counts = {label: series["rounds"] for label, series in figures.items() if series["unit"] != "s"}
+
+    rows = [["", *(f"pause on {server} (s)" for server in SERVERS), *counts]]
+    for fault in dict.fromkeys(subject.partition(", ")[2] for subject in subjects(figures)):
+        trials = [f"{server}, {fault}" for server in SERVERS]
+        longest = [max((gap[trial] for gap in gaps if trial in gap), default=None) for trial in trials]
+        totals = [sum(sum(rounds.get(trial, [])) for trial in trials) for rounds in counts.values()]
+        rows.append([fault, *(MISSING if each is None else number(each) for each in (*longest, *totals))])
+    return rows
 
 
 def discovery_rows(figures: dict[str, Series]) -> list[list[str]]:
@@ -79,12 +97,6 @@ def lock_rows(figures: dict[str, Series]) -> list[list[str]]:
     ratios = ["ratio", *(ratio(first, lock) for lock in first["rounds"])]
     rows = [[*row[:2], cell, *row[2:]] for row, cell in zip(subject_rows(figures), ratios, strict=True)]
     return [row for row in rows if row[0] != FLOOR]
-
-
-def lock_floor_rows(figures: dict[str, Series]) -> list[list[str]]:
-    """Return a row for each lock and for the floor, which has only the first figure."""
-    label = next(iter(figures))
-    return subject_rows({label: figures[label]})
 
 
 def client_rows(figures: dict[str, Series]) -> list[list[str]]:
@@ -117,9 +129,9 @@ def disk_rows(figures: dict[str, Series]) -> list[list[str]]:
 
 
 ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
-    "server_floor": server_floor_rows,
+    "server_floor": floor_rows,
     "locks": lock_rows,
-    "lock_floor": lock_floor_rows,
+    "lock_floor": floor_rows,
     "discovery": discovery_rows,
     "recipes": partial(versus_rows, other="PostgreSQL"),
     "contention": subject_rows,
@@ -128,7 +140,7 @@ ROWS: dict[str, Callable[[dict[str, Series]], list[list[str]]]] = {
     "profile": subject_rows,
     "queues": subject_rows,
     "disks": disk_rows,
-    "gaps": subject_rows,
+    "gaps": gap_rows,
     "growth": subject_rows,
 }
 
