@@ -147,6 +147,13 @@ DIFFERENCES: tuple[Difference, ...] = (
         "In etcd 3.4, you cannot save a snapshot from a learner.",
     ),
     Difference(
+        "token: from before a loss of data",
+        "answered",
+        {"etcd34": "delayed"},
+        "If etcd 3.4 has lost its data, it does not respond to a client that logged in before. The client's calls time "
+        "out until you add its user again.",
+    ),
+    Difference(
         "downgrade: begin",
         "INVALID_ARGUMENT",
         {"etcd34": "UNIMPLEMENTED", "etcd35": "UNAVAILABLE", "etcd36": "accepted", "etcd37": "accepted"},

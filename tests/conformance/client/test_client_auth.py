@@ -323,7 +323,7 @@ def test_authentication_is_enabled_and_disabled_while_a_client_runs(
 
 
 def test_a_server_that_has_lost_its_users_gets_no_data_until_it_is_repaired(
-    fresh_server: Callable[..., ServerProcess], api: Api
+    fresh_server: Callable[..., ServerProcess], api: Api, expected: Callable[[str], Any]
 ) -> None:
     """Both a running client and a new one refuse the open server. An operator can repair it with the same settings."""
     server = fresh_server("--bcrypt-cost=4")
@@ -336,6 +336,13 @@ def test_a_server_that_has_lost_its_users_gets_no_data_until_it_is_repaired(
         server.kill()
         server.lose_data()
         server.start()
+        if expected("token: from before a loss of data") == "delayed":
+            with pytest.raises(RequestError, match="Deadline Exceeded"):
+                api.run(running.put("secret", "1", timeout=1))
+            with coord.connect(server.endpoint, timeout=30) as stranger:
+                assert stranger.get("secret") is None
+            return
+
         with pytest.raises(ClusterReset):
             api.run(running.get("a"))
 
