@@ -18,7 +18,7 @@ import pytest
 from django.core.handlers.base import BaseHandler
 from django.core.management import call_command
 from django.test import override_settings
-from sqlalchemy import NullPool, create_engine, make_url
+from sqlalchemy import NullPool, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import coord
@@ -226,7 +226,7 @@ def test_sqlalchemy_refuses_other_isolation_levels_on_mysql(bank: Bank, level: s
 
 
 @on("sqlalchemy-postgresql", "sqlalchemy-mysql", "sqlalchemy-sqlite")
-def test_sqlalchemy_refuses_the_autocommit_of_the_driver(bank: Bank) -> None:
+def test_sqlalchemy_refuses_the_autocommit_of_the_driver_unless_the_program_sends_begin(bank: Bank) -> None:
     options: dict[str, Any] = {
         "postgresql": {"connect_args": {"autocommit": True}},
         "mysql": {
@@ -242,6 +242,10 @@ def test_sqlalchemy_refuses_the_autocommit_of_the_driver(bank: Bank) -> None:
     with pytest.raises(UsageError, match="driver commits each statement"):
         bank.deposit()
     assert bank.balance() == 0
+
+    event.listen(bank.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+    bank.deposit()
+    assert bank.balance() == 10
 
 
 @on("django-mysql")
