@@ -184,6 +184,28 @@ def test_a_starting_process_keeps_a_copy_of_a_cache_file_with_lost_values(
     assert copies == ([content] if is_copied else [])
 
 
+def test_a_running_process_keeps_a_copy_of_its_cache_file_after_a_restore(client: Client, tmp_path: Path) -> None:
+    copy = tmp_path / "app.json.previous"
+    with config(client, cache_file=tmp_path / "app.json") as opened:
+
+        def follow() -> None:
+            catch_up(opened)
+            following: Any = opened._following
+            opened._save_state(following)
+
+        follow()
+        config(client).update({"name": DEFAULT})
+        follow()
+        assert not copy.exists()
+
+        lose_data(client, Put(b"/app/level", b"4"))
+        follow()
+        config(client).update({"level": 3})
+        follow()
+
+    assert json.loads(copy.read_text())["state"] == {"level": "5"}
+
+
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_only_the_history_shows_that_a_missed_removal_was_meant(client: Client, is_recorded: bool) -> None:
     """The follower reads the store again, as in a forked worker, and finds that the last values are gone."""
