@@ -75,6 +75,24 @@ def test_nested_acquisitions_share_one_timer() -> None:
         lock.acquire()
 
 
+def test_the_limit_of_an_inner_block_ends_with_it() -> None:
+    client = Sandbox().client()
+    outer = RLock(client, "stock").acquire()
+    limited = RLock(client, "stock", max_hold=20)
+
+    with limited:
+        sleep(client, seconds=15)
+    sleep(client, seconds=60)
+    outer.check()
+    assert client.sandbox.server.keys(b"stock/") == [outer.key]
+
+    # The next inner block starts a new timer, which a block inside that one does not stop.
+    inner = limited.acquire()
+    limited.acquire().release()
+    sleep(client, seconds=21)
+    assert (outer.cause, inner.cause) == ("overdue", "overdue")
+
+
 async def test_an_asyncio_block_is_cancelled() -> None:
     """The block would wait forever. After `max_hold` it is cancelled, and raises `LockLost`."""
     with pytest.raises(LockLost, match="overdue"):
