@@ -110,7 +110,7 @@ def test_health_and_fencing(shop: Shop) -> None:
         assert fence(b"", metadata=[("shop", "1")]).value == held.fence
         assert fence(b"", metadata=fence_metadata(held)).value == held.fence
 
-        with shop.client.lock("prices") as other, pytest.raises(coord.UsageError, match="tokens of two locks"):
+        with shop.client.lock("prices") as other, pytest.raises(grpc.RpcError, match="tokens of several locks"):
             fence(b"", metadata=fence_metadata(other))
 
 
