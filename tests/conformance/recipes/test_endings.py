@@ -234,3 +234,41 @@ def test_a_blocking_owner(client: coord.Client, trial: Trial, ending: str, kind:
     trial.check_handover()
     with suppress(LeaseLost, coord.ClosedError):
         join()
+
+
+@pytest.mark.parametrize("kind", STARTED)
+async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_up(endpoint, prefix, other, kind):
+    entered, may_leave, may_return = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    client = coord.aio.connect(endpoint, namespace=prefix)
+
+    async def outlast_cancellations(event):
+        while not event.is_set():
+            with suppress(asyncio.CancelledError):
+                await event.wait()
+
+    async def body(guard):
+        with suppress(LeaseLost):
+            async with client.lock("own", ttl=TTL):
+                entered.set()
+                await outlast_cancellations(may_leave)
+        await outlast_cancellations(may_return)
+
+    def is_free(name):
+        return not other.lock(name).locked()
+
+    await client.queue("x").put("job")
+    await client.lock("unrelated", ttl=TTL).acquire()
+    STARTED[kind](RECIPES[kind](client), body)
+    try:
+        await asyncio.wait_for(entered.wait(), PATIENCE)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.close(), 0.1)
+
+        await asyncio.to_thread(until, lambda: is_free("unrelated"), "the client has released its other lock")
+        assert not is_free("own")
+
+        may_leave.set()
+        await asyncio.to_thread(until, lambda: is_free("own"), "the end of the block has released the lock")
+    finally:
+        may_leave.set()
+        may_return.set()
