@@ -184,7 +184,10 @@ def test_a_starting_process_keeps_a_copy_of_a_cache_file_with_lost_values(
     assert copies == ([content] if is_copied else [])
 
 
-def test_a_running_process_keeps_a_copy_of_its_cache_file_after_a_restore(client: Client, tmp_path: Path) -> None:
+@pytest.mark.parametrize("level", [b"4", b"invalid"])
+def test_a_running_process_keeps_a_copy_of_its_cache_file_after_a_restore(
+    client: Client, tmp_path: Path, level: bytes
+) -> None:
     copy = tmp_path / "app.json.previous"
     with config(client, cache_file=tmp_path / "app.json") as opened:
 
@@ -198,9 +201,9 @@ def test_a_running_process_keeps_a_copy_of_its_cache_file_after_a_restore(client
         follow()
         assert not copy.exists()
 
-        lose_data(client, Put(b"/app/level", b"4"))
+        lose_data(client, Put(b"/app/level", level))
         follow()
-        config(client).update({"level": 3})
+        client.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"3"),)))
         follow()
 
     assert json.loads(copy.read_text())["state"] == {"level": "5"}
