@@ -6,6 +6,7 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -91,6 +92,29 @@ def test_the_limit_of_an_inner_block_ends_with_it() -> None:
     limited.acquire().release()
     sleep(client, seconds=21)
     assert (outer.cause, inner.cause) == ("overdue", "overdue")
+
+
+def test_extend_does_not_restart_a_timer_that_another_thread_is_stopping(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = Sandbox().client()
+    unlimited = RLock(client, "stock", owner="import").acquire()
+    limited = RLock(client, "stock", owner="import", max_hold=20).acquire()
+    sleep(client, seconds=1)
+
+    release = threading.Thread(target=limited.release)
+    expire_at = unlimited._hold.expire_at
+
+    def release_first(until: float) -> bool:
+        monkeypatch.undo()
+        release.start()
+        release.join(0.2)  # it may have to wait for `extend`
+        return expire_at(until)
+
+    monkeypatch.setattr(unlimited._hold, "expire_at", release_first)
+    unlimited.extend()
+    release.join()
+
+    sleep(client, seconds=60)
+    unlimited.check()
 
 
 async def test_an_asyncio_block_is_cancelled() -> None:
