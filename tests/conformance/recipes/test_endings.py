@@ -236,10 +236,13 @@ def test_a_blocking_owner(client: coord.Client, trial: Trial, ending: str, kind:
         join()
 
 
+@pytest.mark.parametrize("case", ["plain", "named owner", "concurrent close"])
 @pytest.mark.parametrize("kind", STARTED)
-async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_up(endpoint, prefix, other, kind):
+async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_up(endpoint, prefix, other, kind, case):
     entered, may_leave, may_return = asyncio.Event(), asyncio.Event(), asyncio.Event()
     client = coord.aio.connect(endpoint, namespace=prefix)
+    own = client.rlock("own", owner="me", ttl=TTL) if case == "named owner" else client.lock("own", ttl=TTL)
+    closing = []
 
     async def outlast_cancellations(event):
         while not event.is_set():
@@ -248,7 +251,7 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
 
     async def body(guard):
         with suppress(LeaseLost):
-            async with client.lock("own", ttl=TTL):
+            async with own:
                 entered.set()
                 await outlast_cancellations(may_leave)
         await outlast_cancellations(may_return)
@@ -261,6 +264,9 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
     STARTED[kind](RECIPES[kind](client), body)
     try:
         await asyncio.wait_for(entered.wait(), PATIENCE)
+        if case == "concurrent close":
+            closing.append(asyncio.create_task(client.close()))
+            await asyncio.sleep(0)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(client.close(), 0.1)
 
@@ -272,3 +278,4 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
     finally:
         may_leave.set()
         may_return.set()
+        await asyncio.gather(*closing)
