@@ -13,7 +13,7 @@ import pytest
 from tests.e2e.support.subprocesses import Subprocess, python
 
 PROGRAM = """
-import asyncio, sys, time, anyio, coord
+import asyncio, signal, sys, time, anyio, coord
 from coord._core import graceful
 from coord.integrations.fastapi import Coord
 
@@ -26,6 +26,8 @@ async def step(held):
     print("began")
     await held.ended.wait()
     print("stopping")
+    if "interrupt" in sys.argv:
+        asyncio.get_running_loop().call_later(0.05, signal.raise_signal, signal.SIGINT)
     await asyncio.sleep(seconds)
 
 async def work(held):
@@ -83,9 +85,9 @@ FOREVER = 3600
 
 
 @contextmanager
-def running(client, shape: str, seconds: float, finish: float = FOREVER) -> Iterator[Subprocess]:
+def running(client, shape: str, seconds: float, finish: float = FOREVER, *flags: str) -> Iterator[Subprocess]:
     client.periodic_job("job").run_now()
-    with python(PROGRAM, shape, str(seconds), str(finish)) as program:
+    with python(PROGRAM, shape, str(seconds), str(finish), *flags) as program:
         program.wait_for("began")
         yield program
 
@@ -116,9 +118,8 @@ def test_sigterm_cancels_a_long_run_and_lets_it_clean_up(coord_client, shape):
 
 @pytest.mark.parametrize("shape", ["run", "start"])
 def test_a_second_ctrl_c_cancels_the_run(coord_client, shape):
-    with running(coord_client, shape, FOREVER) as program:
-        program.signal(signal.SIGINT)
-        program.wait_for("stopping")
+    """The program sends the second one itself, between tasks. Inside a task, it would abort asyncio's own shutdown."""
+    with running(coord_client, shape, FOREVER, FOREVER, "interrupt") as program:
         program.signal(signal.SIGINT)
         program.wait_for_exit()
 
