@@ -145,3 +145,25 @@ def test_etcd_restores_alarms(tmp_path: Path) -> None:
     with make_server("etcd37", data_dir=tmp_path / "etcd") as server:
         listed = run(go("etcdctl"), "--endpoints", server.start().endpoint, "alarm", "list")
     assert listed.split() == ["memberID:7", "alarm:NOSPACE"]
+
+
+@pytest.mark.parametrize(("later_change", "is_copied"), [({}, True), ({"size": 2}, True), ({"level": "newest"}, False)])
+def test_a_cache_file_that_is_newer_than_a_restored_backup_is_copied(
+    tmp_path: Path, later_change: dict[str, object], is_copied: bool
+) -> None:
+    """The application is stopped during the restore, which raises the server's revision beyond that of the file."""
+    file = tmp_path / "app.json"
+    with coord.connect(f"embedded://{tmp_path}/old") as client:
+        client.config("/app/").update({"level": "old", "size": 1})
+        client.maintenance.snapshot(tmp_path / "snapshot")
+        client.config("/app/").update({"level": "new"})
+        client.config("/app/", cache_file=file).open().close()
+    content = file.read_text()
+
+    run(sys.executable, "-m", "coord", "snapshot", "restore", tmp_path / "snapshot", "--data-dir", tmp_path / "new")
+    with coord.connect(f"embedded://{tmp_path}/new") as client:
+        client.config("/app/").update(later_change)
+        client.config("/app/", cache_file=file).open().close()
+
+    assert file.read_text() != content
+    assert [copy.read_text() for copy in tmp_path.glob("app.json.previous")] == ([content] if is_copied else [])

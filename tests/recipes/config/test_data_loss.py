@@ -163,7 +163,7 @@ def test_a_process_that_starts_keeps_its_cache_file(client: Client, tmp_path: Pa
     ("saved", "revision", "is_copied"),
     [
         ({"level": "4", "region": "north"}, 1, True),  # one field was set again after a loss
-        ({"level": "6", "name": "production"}, 1000, True),  # a backup was restored
+        ({"level": "6", "name": "production"}, 1000, True),  # the server has lower revisions than the old one
         ({"level": "5", "name": "production"}, 1000, False),  # the same values were stored on another server
         ({"level": "4"}, 1, False),  # the process was stopped during ordinary changes
     ],
@@ -201,12 +201,14 @@ def test_a_running_process_keeps_a_copy_of_its_cache_file_after_a_restore(
         follow()
         assert not copy.exists()
 
+        config(client).update({"name": "shop"})
+        follow()
         lose_data(client, Put(b"/app/level", level))
         follow()
         client.sandbox.server.txn(Txn(then=(Put(b"/app/level", b"3"),)))
         follow()
 
-    assert json.loads(copy.read_text())["state"] == {"level": "5"}
+    assert json.loads(copy.read_text())["state"] == {"level": "5", "name": "shop"}
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
