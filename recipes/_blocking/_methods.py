@@ -436,7 +436,7 @@ class Recipes(Checked):
         env_prefix: str | None = None,
         cache_file: str | os.PathLike[str] | None = None,
         defaults_on_timeout: bool = False,
-        keep: int = 100,
+        keep: int | None = None,
         author: str | None = None,
         on_change: Callable[[ConfigChange[T]], object] | None = None,
         call_on_open: bool = False,
