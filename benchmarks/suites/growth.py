@@ -178,14 +178,14 @@ async def scan(trial: Trial, n: int) -> None:
 
 WORKLOADS: dict[str, tuple[int, Workload]] = {
     "lock: a handover and an arrival, with n waiters": (1000, partial(hand_over, permits=1)),
-    "semaphore of 10: the same": (300, partial(hand_over, permits=10)),
+    "semaphore of 10: a handover and an arrival, with n waiters": (300, partial(hand_over, permits=10)),
     "a `sticky` pick among n instances": (5000, pick_sticky),
     "a pick after one of n instances is replaced": (5000, replace_instance),
     "a registration in a client that has n": (2000, register),
     "updating one of n fields": (10_000, partial(change_field, outside=False)),
     "following a `put` of one of n fields": (10_000, partial(change_field, outside=True)),
     "put, take and acknowledge, with n ready jobs": (50_000, partial(process_job, state="ready")),
-    "the same after n finished jobs": (50_000, partial(process_job, state="finished")),
+    "put, take and acknowledge, after n finished jobs": (50_000, partial(process_job, state="finished")),
     "a job that n workers compete for": (100, compete),
     "`lock_graph()` and 20 writes, with n ready jobs": (
         50_000,
