@@ -180,8 +180,37 @@ def test_a_starting_process_keeps_a_copy_of_a_cache_file_with_lost_values(
         coord_client.config("/app/", cache_file=file).open().close()
 
     assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
-    copies = [copy.read_text() for copy in tmp_path.glob("app.json.previous")]
-    assert copies == ([content] if is_copied else [])
+    copies = [json.loads(copy.read_text()) for copy in tmp_path.glob("app.json.previous")]
+    assert copies == ([json.loads(content)] if is_copied else [])
+
+
+def test_a_change_during_the_start_is_no_loss(coord_client: Any, tmp_path: Path) -> None:
+    """A needless copy would replace one that has lost values."""
+    file = tmp_path / "app.json"
+    coord_client.config("/app/").update({"level": 1})
+    coord_client.config("/app/", cache_file=file).open().close()
+
+    def change_before_the_first_save(change: Any) -> None:
+        if change.old is None:
+            opened.update({"level": 2})
+
+    opened = coord_client.config("/app/", cache_file=file, on_change=change_before_the_first_save, call_on_open=True)
+    opened.open().close()
+
+    assert json.loads(file.read_text())["state"] == {"level": "2"}
+    assert list(tmp_path.iterdir()) == [file]
+
+
+@pytest.mark.parametrize(("level", "is_copied"), [("5", False), ("invalid", True)])
+def test_a_file_that_cannot_stand_in_for_an_empty_store_is_copied(
+    coord_client: Any, tmp_path: Path, level: str, is_copied: bool
+) -> None:
+    file = tmp_path / "app.json"
+    file.write_text(json.dumps({"format": 1, "of": "/app/", "namespace": "", "revision": 9, "state": {"level": level}}))
+
+    coord_client.config("/app/", Settings, cache_file=file).open().close()
+
+    assert (tmp_path / "app.json.previous").exists() == is_copied
 
 
 @pytest.mark.parametrize("level", [b"4", b"invalid"])
