@@ -150,8 +150,8 @@ DIFFERENCES: tuple[Difference, ...] = (
         "token: from before a loss of data",
         "answered",
         {"etcd34": "delayed"},
-        "If etcd 3.4 has lost its data, it does not respond to a client that logged in before. The client's calls time "
-        "out until you add its user again.",
+        "If etcd 3.4 has lost its data, it does not respond to a client that logged in before. The client's calls can "
+        "keep timing out until you restart it.",
     ),
     Difference(
         "downgrade: begin",

@@ -337,8 +337,7 @@ def test_a_server_that_has_lost_its_users_gets_no_data_until_it_is_repaired(
         server.lose_data()
         server.start()
         if expected("token: from before a loss of data") == "delayed":
-            with pytest.raises(RequestError, match="Deadline Exceeded"):
-                api.run(running.put("secret", "1", timeout=1))
+            assert not refuses_to_store(api, running)  # it only times out, with a message from either side
             with coord.connect(server.endpoint, timeout=30) as stranger:
                 assert stranger.get("secret") is None
             return
