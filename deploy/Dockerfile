@@ -1,6 +1,6 @@
 # From the root of the repository: docker build -f deploy/Dockerfile -t coord:2.0.0 .
 
-FROM python:3.13-slim-bookworm AS build
+FROM python:3.15-slim AS build
 WORKDIR /src
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY coord coord
@@ -9,7 +9,7 @@ COPY integrations integrations
 RUN python -m venv --without-pip /usr/local/coord \
     && python -m pip --python /usr/local/coord/bin/python install --no-cache-dir ".[discovery,tls,jwt,console]"
 
-FROM python:3.13-slim-bookworm
+FROM python:3.15-slim
 COPY --from=build /usr/local/coord /usr/local/coord
 ENV PATH=/usr/local/coord/bin:$PATH
 # The imports compile the standard library. On a read-only file system, every start would do that again.

@@ -18,7 +18,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make .venv/bin/nox && .venv/bin/nox -s dist
       - run: .venv/bin/python -m pytest tests/e2e/installations/test_packages.py
       - uses: actions/upload-artifact@v7
@@ -34,7 +34,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make .venv/bin/nox && .venv/bin/nox -s docs
       - uses: actions/upload-artifact@v7
         with:

@@ -23,6 +23,9 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests run earlier releases
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.15"
       - uses: actions/setup-go@v7
         with:
           go-version-file: tests/etcd/3.7/go.mod
@@ -30,6 +33,6 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - run: .ci/install-packages && apt-get install -y python3-venv
+      - run: .ci/install-packages
       - run: make .venv/bin/nox && .venv/bin/nox -s setup
       - run: .venv/bin/nox -s "${{ inputs.session }}"
