@@ -160,9 +160,10 @@ class JsonWebTokens:
         """
         try:
             import jwt
+            from jwt import Key
             from jwt.algorithms import get_default_algorithms
         except ImportError:
-            raise ConfigError("--auth-token=jwt requires PyJWT; install coord with its 'jwt' extra") from None
+            raise ConfigError("--auth-token=jwt requires PyJWT 2.16; install coord with its 'jwt' extra") from None
         self._jwt = jwt
 
         given: dict[str, str] = {}
@@ -171,30 +172,29 @@ class JsonWebTokens:
             given[name] = value
 
         self._method = given.get("sign-method", "none")
-        algorithm = get_default_algorithms().get(self._method)
-        if algorithm is None or self._method == "none":
+        if self._method not in get_default_algorithms() or self._method == "none":
             raise ConfigError("auth: invalid auth options")
 
         try:
             self._ttl = parse_duration(given.get("ttl") or _TTL_DEFAULT)
-            private = _read_key(algorithm, given.get("priv-key"))
-            public = _read_key(algorithm, given.get("pub-key"))
+            private = _read_key(self._method, given.get("priv-key"))
+            public = _read_key(self._method, given.get("pub-key"))
         except (OSError, ValueError, jwt.PyJWTError) as error:
             raise ConfigError(f"auth: invalid auth options: {error}") from error
 
-        # Tokens are verified with the public half of the private key, if it has one.
-        self._signing = private
-        if hasattr(private, "public_key"):
-            self._verifying = private.public_key()
-        else:  # a shared secret, or only a public key
-            self._verifying = private or public
-        if self._verifying is None:
+        verifying = private or public
+        if hasattr(verifying, "public_key"):  # a shared secret or a public key has no other half
+            verifying = verifying.public_key()
+        if verifying is None:
             raise ConfigError("auth: missing key data")
 
         # The HS methods use a shared secret, so there is no pair to compare.
         is_key_pair = private is not None and public is not None and not self._method.startswith("HS")
-        if is_key_pair and public != self._verifying:
+        if is_key_pair and public != verifying:
             raise ConfigError("auth: public and private keys don't match")
+
+        self._signing = None if private is None else Key.load(private, self._method)
+        self._verifying = Key.load(verifying, self._method)
 
     def create(self, user: str, auth_revision: int) -> str:
         """Return a token for a user who has logged in.
@@ -226,15 +226,17 @@ class JsonWebTokens:
         return user, revision
 
 
-def _read_key(algorithm: Any, path: str | None) -> Any:
+def _read_key(method: str, path: str | None) -> Any:
     """Load a key or a certificate's public key from a file. Return None if no path is given."""
+    from jwt import Key
+
     if not path:
         return None
     with open(path, "rb") as file:
-        content = file.read()
+        content: Any = file.read()
 
     if b"-----BEGIN CERTIFICATE-----" in content:  # etcd also derives the public key from it
         from cryptography.x509 import load_pem_x509_certificate
 
-        return load_pem_x509_certificate(content).public_key()
-    return algorithm.prepare_key(content)
+        content = load_pem_x509_certificate(content).public_key()
+    return Key.load(content, method).prepared
