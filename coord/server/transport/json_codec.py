@@ -145,3 +145,7 @@ def _check(descriptor: Descriptor, value: Any) -> None:
                     raise json_format.ParseError(f"invalid value for field {name}: not a 64-bit integer")
                 elif field.type == FieldDescriptor.TYPE_BYTES and isinstance(element, str) and not _is_base64(element):
                     raise json_format.ParseError(f"invalid value for bytes field {name}: {json.dumps(element)}")
+
+            # protobuf uses Python's URL-safe decoder, which warns of these characters, and will later drop them.
+            if field.type == FieldDescriptor.TYPE_BYTES and isinstance(given, str):
+                value[name] = given.replace("+", "-").replace("/", "_")
