@@ -13,6 +13,8 @@ import urllib.request
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import psutil
+
 from tests.support.waiting import until
 
 PAGE = Path(__file__).parents[2] / "docs/manual/tutorial.md"
@@ -63,6 +65,12 @@ class Terminal:
                 stderr=log,
                 preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # background jobs ignore SIGINT
             )
+
+    def is_idle(self) -> bool:
+        """Return whether the command is waiting for something, or has ended."""
+        if self.process is None or self.process.poll() is not None:
+            return True
+        return psutil.Process(self.process.pid).status() == psutil.STATUS_SLEEPING
 
     def finish(self, number: int | None = None) -> None:
         """Send a signal, or else press Enter, and wait for the command to exit."""
@@ -152,6 +160,7 @@ def follow(session: str, terminal: Terminal, seen: dict[str, str]) -> None:
     """Run one ``console`` block: type its commands, and wait for its other lines."""
     for line in session.splitlines():
         if line == "^C":
+            until(terminal.is_idle, "the program is idle", TIMEOUT)  # wsgiref swallows a Ctrl-C during a request
             terminal.finish(signal.SIGINT)
         elif line.startswith("$ "):
             terminal.run(adapt(line.removeprefix("$ "), seen))
