@@ -86,7 +86,8 @@ def machine() -> Iterator[Machine]:
     if os.geteuid() != 0 or subprocess.run(["unshare", "--net", "--mount", "true"], check=False).returncode:
         pytest.skip("needs root and namespaces, to run the server as another user")
 
-    needed = {Path(folder).resolve() for folder in (sys.prefix, sys.base_prefix, ROOT)}
+    folders = {Path(folder) for folder in (sys.prefix, sys.base_prefix, ROOT)}
+    needed = folders | {folder.resolve() for folder in folders}  # a symlink to Python may be in a private folder too
     script = f"{BOOT}{reveal(needed)}echo ready; exec sleep infinity"
     with Subprocess("env", f"PATH={PATH}", "unshare", "--net", "--mount", "sh", "-ec", script) as holder:
         holder.wait_for("ready")
