@@ -1,6 +1,6 @@
 """The etcd version that the server reports to clients, and the version of its data."""
 
-ETCD_VERSION = "3.7.4"
+ETCD_VERSION = "3.7.5"
 """Reported wherever etcd reports its own version. etcd's clients use it to decide which features are available."""
 
 STORAGE_VERSION = "3.7.0"
