@@ -201,16 +201,27 @@ def test_a_change_during_the_start_is_no_loss(coord_client: Any, tmp_path: Path)
     assert list(tmp_path.iterdir()) == [file]
 
 
-@pytest.mark.parametrize(("level", "is_copied"), [("5", False), ("invalid", True)])
-def test_a_file_that_cannot_stand_in_for_an_empty_store_is_copied(
-    coord_client: Any, tmp_path: Path, level: str, is_copied: bool
-) -> None:
+@pytest.mark.parametrize("level", ["5", "invalid"])
+def test_a_start_on_an_empty_store_makes_a_copy(coord_client: Any, tmp_path: Path, level: str) -> None:
+    """The file then gets the empty store's revision, so a backup that is restored later would look newer."""
     file = tmp_path / "app.json"
     file.write_text(json.dumps({"format": 1, "of": "/app/", "namespace": "", "revision": 9, "state": {"level": level}}))
 
     coord_client.config("/app/", Settings, cache_file=file).open().close()
 
-    assert (tmp_path / "app.json.previous").exists() == is_copied
+    assert json.loads((tmp_path / "app.json.previous").read_text())["state"] == {"level": level}
+
+
+def test_a_loss_that_looks_like_a_gap_in_the_watch_makes_a_copy(client: Client, tmp_path: Path) -> None:
+    """A restored etcd can keep its cluster's ID and have a higher revision, so the client notices no reset."""
+    with config(client, cache_file=tmp_path / "app.json") as opened:
+        following: Any = opened._following
+        following.follower.close()
+        client.sandbox.server.txn(Txn(then=(Delete(b"/app/name"),)))
+        catch_up(opened)
+        opened._save_state(following)
+
+    assert json.loads((tmp_path / "app.json.previous").read_text())["state"] == {"level": "5", "name": "production"}
 
 
 @pytest.mark.parametrize("level", [b"4", b"invalid"])
