@@ -163,7 +163,7 @@ class JsonWebTokens:
             from jwt import Key
             from jwt.algorithms import get_default_algorithms
         except ImportError:
-            raise ConfigError("--auth-token=jwt requires PyJWT 2.16; install coord with its 'jwt' extra") from None
+            raise ConfigError("--auth-token=jwt requires PyJWT>=2.16; install coord with its 'jwt' extra") from None
         self._jwt = jwt
 
         given: dict[str, str] = {}

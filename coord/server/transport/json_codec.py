@@ -125,7 +125,7 @@ def _check(descriptor: Descriptor, value: Any) -> None:
 
     Python's protobuf skips non-base64 characters, so ``{"key": "key 1"}`` would write a different key. It also rounds
     integers such as ``"7.5e18"`` to a float, which would refer to a different lease; these are replaced with their
-    exact value.
+    exact value. Base64 strings are replaced with their URL-safe form.
     """
     if not isinstance(value, dict):
         raise json_format.ParseError(f"{descriptor.name} must be a JSON object")
