@@ -22,7 +22,7 @@ import uvicorn
 from fastapi import FastAPI
 from coord.integrations.fastapi import Coord
 
-app = FastAPI(lifespan=Coord("orders").lifespan)
+app = FastAPI(lifespan=Coord("orders", drain=2).lifespan)  # a busy machine can stall a caller for a second
 dying = []
 signal.signal(signal.SIGUSR1, lambda *_: dying.append(True))
 
@@ -33,7 +33,8 @@ async def answer() -> int:
         os.kill(os.getpid(), signal.SIGKILL)
     return os.getpid()
 
-uvicorn.run(app, port=int(sys.argv[1]))
+# As the guide advises, the server keeps idle connections for longer than its clients. Otherwise a POST can fail.
+uvicorn.run(app, port=int(sys.argv[1]), timeout_keep_alive=60)
 """
 
 Call = Callable[[str], int]
