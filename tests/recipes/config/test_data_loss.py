@@ -270,3 +270,28 @@ def test_only_the_history_shows_that_a_missed_removal_was_meant(client: Client, 
 
         assert opened.current.level == (0 if is_recorded else 5)
         assert opened.kept == ({} if is_recorded else {"level": "5"})
+
+
+def test_the_cache_file_is_not_replaced_until_its_lost_values_are_copied(
+    client: Client, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "app.json"
+    copy = tmp_path / "app.json.previous"
+    copy.mkdir()  # permissions would not stop root
+    lost = {"level": "5", "name": "production"}
+
+    with config(client, cache_file=file) as opened:
+        following: Any = opened._following
+        opened._save_state(following)
+        lose_data(client, Put(b"/app/level", b"4"))
+        catch_up(opened)
+
+        for _ in range(2):
+            opened._save_state(following)
+        assert json.loads(file.read_text())["state"] == lost
+        assert caplog.text.count("cannot write") == 1
+
+        copy.rmdir()
+        opened._save_state(following)
+        assert json.loads(copy.read_text())["state"] == lost
+        assert json.loads(file.read_text())["state"] == {"level": "4"}
