@@ -183,18 +183,24 @@ class JsonWebTokens:
             raise ConfigError(f"auth: invalid auth options: {error}") from error
 
         verifying = private or public
-        if hasattr(verifying, "public_key"):  # a shared secret or a public key has no other half
-            verifying = verifying.public_key()
         if verifying is None:
             raise ConfigError("auth: missing key data")
 
-        # The HS methods use a shared secret, so there is no pair to compare.
-        is_key_pair = private is not None and public is not None and not self._method.startswith("HS")
-        if is_key_pair and public != verifying:
-            raise ConfigError("auth: public and private keys don't match")
+        # The HS methods use a shared secret, so there is no pair to check.
+        if not self._method.startswith("HS"):
+            if hasattr(verifying.prepared, "public_key"):  # only a private key has another half
+                verifying = Key.load(verifying.prepared.public_key(), self._method)
+            elif private is not None:
+                raise ConfigError(
+                    "auth: priv-key is a public key or a certificate, which cannot sign tokens; "
+                    "pass the private key, or use pub-key to only verify tokens"
+                )
 
-        self._signing = None if private is None else Key.load(private, self._method)
-        self._verifying = Key.load(verifying, self._method)
+            if private is not None and public is not None and public.prepared != verifying.prepared:
+                raise ConfigError("auth: public and private keys don't match")
+
+        self._signing = private
+        self._verifying = verifying
 
     def create(self, user: str, auth_revision: int) -> str:
         """Return a token for a user who has logged in.
@@ -239,4 +245,4 @@ def _read_key(method: str, path: str | None) -> Any:
         from cryptography.x509 import load_pem_x509_certificate
 
         content = load_pem_x509_certificate(content).public_key()
-    return Key.load(content, method).prepared
+    return Key.load(content, method)
