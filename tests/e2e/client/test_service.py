@@ -20,15 +20,16 @@ from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, until
 
 SERVES = """
-import os, sys, time
+import os, sys
 import coord
+from tests.e2e.support import interruptible
 
 os.environ["COORD_ENDPOINTS"], service = sys.argv[1:]
 
 coord.exit_on_sigterm()
 with coord.register(service, "127.0.0.1:80", ttl=60):
     print("serving", flush=True)
-    time.sleep(60)
+    interruptible.sleep(60)
 """
 
 SERVES_ON_ASYNCIO = """
@@ -83,13 +84,14 @@ def test_the_register_command_takes_its_instance_out(
 SERVES_UNTIL_SIGTERM = """
 import signal, sys
 import coord
+from tests.e2e.support import interruptible
 
 endpoint, service = sys.argv[1:]
 with coord.connect(endpoint, timeout=20) as client:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
     try:
         print("serving", len(client.instances(service)), flush=True)
-        signal.pause()
+        interruptible.sleep(600)
     finally:
         print("ending", len(client.instances(service)), flush=True)
 """

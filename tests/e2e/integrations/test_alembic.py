@@ -27,6 +27,7 @@ LONG_TTL = "30"  # seconds; the lock outlasts a restart of the server
 MIGRATION = """
 import sqlalchemy
 from alembic import op
+from tests.e2e.support import interruptible
 
 revision = "1"
 down_revision = None
@@ -35,7 +36,7 @@ down_revision = None
 def upgrade():
     op.create_table("orders", sqlalchemy.Column("id", sqlalchemy.Integer))
     print("migrating")
-    input()
+    interruptible.read_line()
 """
 
 

@@ -22,11 +22,12 @@ from tests.support.waiting import until
 
 MIGRATION = """
 from django.db import migrations
+from tests.e2e.support import interruptible
 
 
 def wait(*_):
     print("migrating")
-    input()
+    interruptible.read_line()
 
 
 class Migration(migrations.Migration):

@@ -26,18 +26,17 @@ from tests.support.waiting import until
 
 PROGRAM = """
 import pathlib
-import signal
 import sys
 
 import coord
 from coord.integrations import kubernetes
+from tests.e2e.support import interruptible
 
 kubernetes.SERVICE_ACCOUNT = pathlib.Path(sys.argv[1])
 coord.exit_on_sigterm()
 label = kubernetes.leader_label("coord.example/leader")
 coord.election("orders", ttl=2).leader_only(label).start()
-while True:
-    signal.pause()
+interruptible.sleep(600)
 """
 
 PODS = "/api/v1/namespaces/shop/pods"

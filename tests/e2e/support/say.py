@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import time
 from pathlib import Path
+
+from tests.e2e.support import interruptible
 
 
 def leave(*_: object) -> None:
@@ -18,7 +19,7 @@ def main() -> None:
     if sys.argv[3:]:
         signal.signal(signal.SIGTERM, leave)
     print("in", sys.argv[1], os.getpid(), flush=True)
-    time.sleep(float(sys.argv[2]))
+    interruptible.sleep(float(sys.argv[2]))
     print("out", sys.argv[1], flush=True)
 
 
