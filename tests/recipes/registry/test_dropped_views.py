@@ -10,12 +10,9 @@ import weakref
 from types import FrameType
 from typing import Any
 
-import pytest
-
 import coord
-from coord.recipes._base.views.view import STALE_SECONDS
 from coord.testing.server import FaultyServer
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 class Session:
@@ -30,20 +27,19 @@ class Session:
         self.pool.append(self.view)
 
 
-def test_a_collected_view_serves_last_requests_but_not_forever(coord_client: coord.Client) -> None:
-    coord_client.register("orders", "127.0.0.1:1", ttl=60).open()
+def test_a_view_that_a_finalizer_saves_is_updated_until_it_is_freed(coord_client: coord.Client) -> None:
     pool: list[coord.View] = []
     Session(coord_client.discover("orders").open(), pool)
     gc.collect()
 
-    (view,) = pool
-    following = view._followed()
-    until(lambda: not following.active, "the view has stopped watching")
-    assert view.pick().address == "127.0.0.1:1"
+    following = pool[0]._followed()
+    assert following._finalizer is not None
+    assert following._finalizer.alive
+    coord_client.register("orders", "127.0.0.1:1").open()
+    assert pool[0].pick(timeout=PATIENCE).address == "127.0.0.1:1"
 
-    following.dropped_at -= STALE_SECONDS + 1
-    with pytest.raises(coord.ClosedError):
-        view.pick()
+    Session(pool.pop(), [])  # the view and this pool are garbage together
+    until(lambda: gc.collect() >= 0 and not following.active, "the view has stopped watching")
 
 
 def test_an_iterator_keeps_its_view(coord_client: coord.Client) -> None:
