@@ -53,8 +53,8 @@ class SchemaIndex:
         return schema_key in self._schemas
 
     def add(self, item: KeyValue) -> None:
-        """Record a key if it is a schema."""
-        if not item.key.startswith(SCHEMAS):
+        """Record a key if it is a schema, in the reader's namespace or in one within it."""
+        if SCHEMAS not in item.key:
             return
 
         try:
@@ -81,11 +81,16 @@ class SchemaIndex:
         """
         with_secrets = tuple(published.prefix for published in self._schemas.values() if published.has_secret)
 
-        if key.startswith(_HISTORY):  # an entry contains all keys, including those of configurations further down
-            key = _prefix_in(key, _HISTORY)
-            if any(prefix.startswith(key) for prefix in with_secrets):
+        if _HISTORY in key:  # an entry contains all keys, including those of configurations further down
+            described = _prefix_in(key, _HISTORY)
+            if any(prefix.startswith(described) for prefix in with_secrets):
+                return True
+            if self._is_secret_field(described, with_secrets):
                 return True
 
+        return self._is_secret_field(key, with_secrets)
+
+    def _is_secret_field(self, key: bytes, with_secrets: tuple[bytes, ...]) -> bool:
         if known := self._known_fields(key):
             return _has_secret(known)
         return key.startswith(with_secrets)
@@ -112,9 +117,13 @@ class SchemaIndex:
 
 
 def _prefix_in(key: bytes, root: bytes) -> bytes:
-    """Return the prefix of the configuration that a key below `root` belongs to. It is quoted in the next segment."""
-    quoted, _, _ = key.removeprefix(root).partition(b"/")
-    return unquote_to_bytes(quoted)
+    """Return the prefix of the configuration that a key below `root` belongs to, with its namespace.
+
+    The namespace comes before `root`, and the prefix is quoted in the segment after it.
+    """
+    namespace, _, rest = key.rpartition(root)
+    quoted, _, _ = rest.partition(b"/")
+    return namespace + unquote_to_bytes(quoted)
 
 
 def _field(schema: Any, path: str) -> Any:

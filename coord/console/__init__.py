@@ -32,7 +32,7 @@ Presentation::
 
     formatting    template filters, and URL parameters
     escaping      shows stored text so that different names and values look different
-    long_keys     abbreviates keys that are too long for a URL
+    long_keys     abbreviates keys that are too long for a URL, or contain a password
     times         the times in links, and the time between two events
     charts        the geometry of line charts and of the wait graph
     timeline      the geometry of a lock's timeline

@@ -275,7 +275,7 @@ class Console:
                 session.account.feed.schemas,
                 shown=session.show_values,
                 revealed=session.revealed,
-                all_schemas=session.account.feed.reads(SCHEMAS),
+                all_schemas=session.account.feed.reads(SCHEMAS) and not session.account.feed.searching,
             ),
             is_refresh="x-refresh" in request.headers,
         )

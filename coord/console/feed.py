@@ -31,6 +31,8 @@ _MAX_DEPARTURES: Final = 200
 _MAX_RECIPE_NAME: Final = 24
 _MAX_KEY: Final = 2000
 _PERMISSION_INTERVAL: Final = 2.0
+_SEARCH_PAGE: Final = 5000
+_QUEUES: Final = b"coord/queues/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,7 @@ class Feed:
         writable: The keys that the user may write.
         gap: The last revision that was seen before the watch had to start again, which may skip events; or 0.
         error: The reason why the watch is not running.
+        searching: Whether `schemas` may still lack those of other namespaces.
     """
 
     def __init__(self, client: aio.Client, user: str | None, on_new_permissions: Callable[[], None]) -> None:
@@ -77,6 +80,7 @@ class Feed:
 
         self.locks = LockIndex(client)
         self.schemas = SchemaIndex()
+        self.searching = True
         self.tail: deque[TailEvent] = deque(maxlen=TAIL_LENGTH)
         self.departures: deque[Departure] = deque(maxlen=_MAX_DEPARTURES)
         self.lost_services = LostServices(client)
@@ -136,6 +140,7 @@ class Feed:
         self._start = response.header.revision
         self.revision = self._start
 
+        self.searching = True
         await self._read_schemas()
         self.locks = LockIndex(self._client)
         self.error = None
@@ -146,9 +151,11 @@ class Feed:
                 group.create_task(self._watch(start, end, first_revision))
             group.create_task(self._check_permissions())
 
-            # Pages wait only briefly for the scan. After that, they say that the locks are incomplete.
+            # Pages wait only briefly for these. After that, they say that the locks are incomplete, and hide any value
+            # that may be a secret.
             scan = group.create_task(self.locks.scan(self.ranges))
-            await asyncio.wait([scan], timeout=PATIENCE)
+            search = group.create_task(self._search_schemas())
+            await asyncio.wait([scan, search], timeout=PATIENCE)
             self.started.set()
 
     def _set_ranges(self, ranges: list[KeyRange]) -> None:
@@ -178,6 +185,27 @@ class Feed:
             response = await self._client.range(first, range_end=last)
             for item in response.items:
                 self.schemas.add(item)
+
+    async def _search_schemas(self) -> None:
+        """Read the schemas of other namespaces. A namespace can be any prefix, so this has to list the keys."""
+        for start, end in self.ranges:
+            position = start
+            while end in (b"", b"\0") or position < end:
+                page = await self._client.range(
+                    position, range_end=end or None, limit=_SEARCH_PAGE, keys_only=True, timeout=None
+                )
+                for key in (item.key for item in page.items if item.key.rfind(SCHEMAS) > 0):
+                    if (schema := await self._client.get(key, timeout=None)) is not None:
+                        self.schemas.add(schema)
+                if not page.more:
+                    break
+
+                # Continue after the last key. If the page ends among the queues, skip the rest of their keys.
+                last = page.items[-1].key
+                namespace, in_queues, _ = last.partition(_QUEUES)
+                position = prefix_end(namespace + _QUEUES) if in_queues else last + b"\0"
+
+        self.searching = False
 
     async def _check_permissions(self) -> None:
         """Raise `PermissionDenied` when the readable ranges change. Without a user, return immediately.

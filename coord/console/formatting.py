@@ -15,7 +15,7 @@ from coord._core.keys import as_text
 from coord._core.redaction import with_masked_password
 from coord.console.escaping import clip, is_long, may_have_lost_bytes, message, to_bytes
 from coord.console.long_keys import abbreviate
-from coord.console.masking import MASK, address
+from coord.console.masking import MASK, address, masked_key
 from coord.types import Contender, JobFailure, OwnerInfo, ProcessInfo
 
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
@@ -172,6 +172,7 @@ FILTERS: Final[dict[str, Any]] = {
     "host_and_pid": host_and_pid,
     "is_long": is_long,
     "labelled": labelled,
+    "masked_key": masked_key,
     "may_have_lost_bytes": may_have_lost_bytes,
     "message": message,
     "number": "{:,}".format,

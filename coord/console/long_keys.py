@@ -1,4 +1,4 @@
-"""Abbreviates keys that are too long for a URL, and finds them again in the store."""
+"""Abbreviates keys that are too long for a URL or contain a password, and finds them again in the store."""
 
 from __future__ import annotations
 
@@ -9,19 +9,21 @@ from typing import Final
 from coord import aio
 from coord._core.keys import prefix_end
 from coord.console.escaping import checksum
+from coord.console.masking import DRAINS, masked_key
 from coord.errors import Compacted, PermissionDenied
 
 _KEPT: Final = 1500  # a URL has room for three of these, even if every byte is quoted
 _HASH_BYTES: Final = 16
 _PAGE: Final = 20
-_ABBREVIATION: Final = re.compile(rb"(.{%d})~(\d{1,9})~[0-9a-f]{%d}" % (_KEPT, 2 * _HASH_BYTES), re.DOTALL)
+_ABBREVIATION: Final = re.compile(rb"(.+)~(\d{1,9})~[0-9a-f]{%d}" % (2 * _HASH_BYTES), re.DOTALL)
 
 
 def abbreviate(key: bytes) -> bytes:
-    """Return a key or a prefix unchanged, or if it is long, its beginning followed by its length and its hash."""
-    if len(key) <= _KEPT:
+    """Return a key or a prefix unchanged, or else its masked beginning followed by its length and its hash."""
+    masked = masked_key(key)
+    if len(key) <= _KEPT and masked == key:
         return key
-    return b"%s~%d~%s" % (key[:_KEPT], len(key), checksum(key, _HASH_BYTES).encode())
+    return b"%s~%d~%s" % (masked[:_KEPT], len(key), checksum(key, _HASH_BYTES).encode())
 
 
 async def expand(client: aio.Client, abbreviated: bytes, revision: int = 0) -> bytes | None:
@@ -29,7 +31,11 @@ async def expand(client: aio.Client, abbreviated: bytes, revision: int = 0) -> b
     if (match := _ABBREVIATION.fullmatch(abbreviated)) is None:
         return abbreviated
 
-    start = match[1]
+    service, drains, _ = match[1].partition(DRAINS)
+    start = service + drains  # what follows may be masked
+    if not drains and len(start) != _KEPT:
+        return abbreviated
+
     end = prefix_end(start)
     length = int(match[2])
     with suppress(Compacted, PermissionDenied):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import unquote
 
 from coord._core.config_schemas import SchemaIndex
 from coord._core.redaction import with_masked_password
 from coord.console.escaping import checksum, clip, escape, message, to_bytes
 
 MASK: Final = "••••••••"
+DRAINS: Final = b"/!drain/"
 
 _EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
 _FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
@@ -26,7 +28,7 @@ class Values:
         schemas: The published schemas.
         shown: Whether "Show values" is on.
         revealed: The keys with secrets that the viewer has asked for.
-        all_schemas: Whether the user may read all published schemas.
+        all_schemas: Whether the user may read all published schemas, and the search for them has finished.
     """
 
     schemas: SchemaIndex
@@ -130,6 +132,14 @@ def _excerpt(text: str, start: int, end: int, limit: int) -> str:
     if end < len(text):
         part += "…"
     return part
+
+
+def masked_key(key: bytes) -> bytes:
+    """Return a key without the password that it has if it is the drain of an address."""
+    service, drains, quoted = key.partition(DRAINS)
+    instance = unquote(quoted)
+    masked = with_masked_password(instance, MASK)
+    return key if masked == instance else service + drains + masked.encode()
 
 
 def address(value: str | bytes, limit: int = 120) -> str:

@@ -5,6 +5,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import make_dataclass
 from typing import Annotated, Any, Literal, NamedTuple, NewType
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import pytest
@@ -23,9 +24,10 @@ from pydantic import (
 from typing_extensions import TypeAliasType, TypedDict
 
 import coord
-from tests.e2e.console.pages import loaded, mounted
+from tests.e2e.console.pages import follow, loaded, mounted
 from tests.support.cli import run_cli
 from tests.support.configs import run_once, wait_for_schemas
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -115,6 +117,50 @@ def test_no_response_contains_a_secret(store, secret):
         with mounted(store) as browser:
             assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
             assert "harmless" in loaded(browser, "config?name=/app/")
+
+
+@pytest.mark.parametrize("namespace", ["production/", "v2"])
+def test_a_secret_of_another_namespace_is_hidden(store, monkeypatch, namespace):
+    with coord.connect(store.endpoints, namespace=namespace) as application:
+        application.config("/app/").update_stored({"password": "hunter2", "level": "harmless"})
+        run_once(application, create_model("Settings", password=(SecretStr, ...), level=(str, ...)))
+    history = store.range(f"{namespace}coord/config/", prefix=True).items[-1].name
+
+    # The schemas are not in the server's recent past, and the search has to get past a queue to find them.
+    monkeypatch.setattr("coord.console.feed._SEARCH_PAGE", 1)
+    store.queue("mail").put("1")
+    store.compact(store.put("other", "1").header.revision)
+
+    config = f"config?name={namespace}/app/"
+    pages = [config, "tail", f"keys?key={namespace}/app/password", f"keys?key={quote(history)}"]
+    with mounted(store) as browser:
+        until(lambda: "harmless" in loaded(browser, config), "the search has finished")
+        store.put(f"{namespace}/app/password", "hunter2-new")
+        until(lambda: "/app/password" in loaded(browser, "tail"), "the change is listed")
+        assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
+
+
+def test_a_possible_field_is_hidden_until_the_search_for_schemas_has_finished(store, monkeypatch):
+    monkeypatch.setattr("coord.console.feed.Feed._search_schemas", AsyncMock())
+    store.put("production//app/password", "hunter2")
+
+    with mounted(store) as browser:
+        page = loaded(browser, "keys?key=production//app/password")
+
+    assert "still searching" in page
+    assert "hunter2" not in page
+
+
+def test_the_key_of_a_drain_is_shown_and_linked_without_its_password(store):
+    store.drains("db").add(SECRET, reason="update", duration="1h")
+
+    with mounted(store, show_values=False) as browser:
+        until(lambda: "!drain" in loaded(browser, "tail"), "the change is listed")
+        pages = [loaded(browser, path) for path in ("", "cluster", "tail", "keys?prefix=coord/services/db/!drain/")]
+        opened = [follow(browser, page, "[^<]*postgres[^<]*") for page in pages[2:]]
+
+    assert all('id="version-' in page for page in opened)
+    assert [index for index, page in enumerate(pages + opened) if "hunter2" in page] == []
 
 
 def test_a_secret_stays_hidden_while_the_application_is_down(store, capsys, tmp_path):
