@@ -276,3 +276,22 @@ def apples(client: coord.Client) -> str:
     item = client.get("apples")
     assert item is not None
     return item.text
+
+
+# --- A job that changes keys
+
+
+def test_a_repeated_job_is_added_once(coord_client: coord.Client) -> None:
+    """Each job is given back after its write, as if its worker had crashed before the acknowledgement."""
+    add_to_total = definitions("manual/queues.md", "def add_to_total")["add_to_total"]
+    amounts = coord_client.queue("amounts")
+    amounts.put_many([3, 4])
+
+    for _ in range(4):
+        with amounts.take(timeout=PATIENCE) as job:
+            add_to_total(job)
+            if job.attempts == 1:
+                job.nack(delay=0)
+
+    assert amounts.empty()
+    assert coord_client.get("total").text == "7"
