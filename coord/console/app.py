@@ -275,7 +275,8 @@ class Console:
                 session.account.feed.schemas,
                 shown=session.show_values,
                 revealed=session.revealed,
-                all_schemas=session.account.feed.reads(SCHEMAS) and not session.account.feed.searching,
+                all_schemas=session.account.feed.reads(SCHEMAS),
+                searching=session.account.feed.searching,
             ),
             is_refresh="x-refresh" in request.headers,
         )

@@ -133,6 +133,7 @@ class Feed:
         """Watch the readable keys, beginning `backfill` revisions ago, until an error occurs."""
         self._set_ranges(await self._readable())
         self._forget_unreadable()
+        self.searching = True  # before the next request, because the new ranges may have further schemas
 
         # Any read returns the current revision, but it must be of a key that the user may read.
         readable_key, _ = self.ranges[0]
@@ -140,7 +141,6 @@ class Feed:
         self._start = response.header.revision
         self.revision = self._start
 
-        self.searching = True
         await self._read_schemas()
         self.locks = LockIndex(self._client)
         self.error = None

@@ -28,13 +28,15 @@ class Values:
         schemas: The published schemas.
         shown: Whether "Show values" is on.
         revealed: The keys with secrets that the viewer has asked for.
-        all_schemas: Whether the user may read all published schemas, and the search for them has finished.
+        all_schemas: Whether the user may read all published schemas.
+        searching: Whether `schemas` may still lack some of them.
     """
 
     schemas: SchemaIndex
     shown: bool = False
     revealed: frozenset[bytes] = frozenset()
     all_schemas: bool = True
+    searching: bool = False
 
     def text(self, value: object, limit: int | None = 200, *, multiline: bool = False) -> str:
         """Format a payload or metadata."""
@@ -99,9 +101,13 @@ class Values:
         return self.shown or not value or self.schemas.is_plain(key, clip(value, _MAX_PLAIN))
 
     def may_be_secret(self, key: bytes) -> bool:
-        """Return whether a schema marks a key as secret, or one that the user may not read could do so."""
+        """Return whether a schema marks a key as secret, or one that the console has not read could do so."""
         if self.schemas.is_secret(key):
             return True
+        if DRAINS in key:  # it is no field, and the form that reveals a secret would contain its password
+            return False
+        if self.searching:
+            return b"/" in key
         if self.all_schemas:
             return False
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
@@ -12,7 +13,7 @@ from coord._client.history.time_range import parse_duration
 from coord._core.redaction import with_masked_password
 from coord.console.account import Account
 from coord.console.commands import Command
-from coord.console.escaping import clip
+from coord.console.escaping import checksum, clip, to_bytes
 from coord.console.feed import SERVICES
 from coord.console.masking import MASK, address
 from coord.console.page import Action, Field, PageRequest, Prompt
@@ -87,7 +88,23 @@ async def service(page: PageRequest) -> dict[str, Any]:
         "departures": page.paginate(departures, "left", size=10),
         "owners": owners,
         "state_of": state_of,
+        "reference": _reference,
     }
+
+
+def _reference(instance: str | None) -> str | None:
+    """Return how a link names a drained instance. An address with a password is replaced by its hash."""
+    if instance is None or with_masked_password(instance, MASK) == instance:
+        return instance
+    return checksum(to_bytes(instance), 16)
+
+
+async def _resolved(page: PageRequest) -> PageRequest:
+    """Return the request with the drained instance in place of its `_reference`."""
+    for drain in await page.client.drains(page.text("name")).list():
+        if drain.instance and _reference(drain.instance) == page.text("instance"):
+            return replace(page, params={**page.params, "instance": drain.instance})
+    return page
 
 
 async def _target(page: PageRequest) -> str:
@@ -136,6 +153,7 @@ async def _drain(page: PageRequest) -> str:
 
 
 async def _confirm_undrain(page: PageRequest) -> Prompt:
+    page = await _resolved(page)
     return Prompt(
         title=f"Remove the drain of {await _target(page)}?",
         button="Remove drain",
@@ -145,6 +163,7 @@ async def _confirm_undrain(page: PageRequest) -> Prompt:
 
 
 async def _undrain(page: PageRequest) -> str:
+    page = await _resolved(page)
     target = await _target(page)
     removed = await page.client.drains(page.text("name")).remove(page.text("instance") or None)
     if not removed:

@@ -41,7 +41,8 @@ def loaded(browser, path: str) -> str:
     def finished() -> str | None:
         response = browser.get(path)
         assert response.status_code == 200, (path, response.text[-1500:])
-        return None if re.search("Loading…|Running checks…|Still scanning", response.text) else response.text
+        is_loading = re.search("Loading…|Running checks…|Still scanning|Still searching", response.text)
+        return None if is_loading else response.text
 
     return until(finished, f"{path} has loaded")
 

@@ -1,6 +1,8 @@
 """With "Show values" on, the console withholds every kind of secret in every kind of container."""
 
+import html
 import json
+import re
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import make_dataclass
@@ -24,7 +26,8 @@ from pydantic import (
 from typing_extensions import TypeAliasType, TypedDict
 
 import coord
-from tests.e2e.console.pages import follow, loaded, mounted
+from coord.console.long_keys import abbreviate
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted
 from tests.support.cli import run_cli
 from tests.support.configs import run_once, wait_for_schemas
 from tests.support.waiting import until
@@ -134,21 +137,53 @@ def test_a_secret_of_another_namespace_is_hidden(store, monkeypatch, namespace):
     config = f"config?name={namespace}/app/"
     pages = [config, "tail", f"keys?key={namespace}/app/password", f"keys?key={quote(history)}"]
     with mounted(store) as browser:
-        until(lambda: "harmless" in loaded(browser, config), "the search has finished")
+        assert "harmless" in loaded(browser, config)
         store.put(f"{namespace}/app/password", "hunter2-new")
         until(lambda: "/app/password" in loaded(browser, "tail"), "the change is listed")
         assert [page for page in pages if "hunter2" in loaded(browser, page)] == []
 
 
-def test_a_possible_field_is_hidden_until_the_search_for_schemas_has_finished(store, monkeypatch):
+@pytest.mark.parametrize("key", ["production//app/password", "coord/production//app/password", "/app/password"])
+def test_a_possible_field_is_hidden_until_the_search_for_schemas_has_finished(store, monkeypatch, key):
+    """A schema that calls a field plain proves nothing yet, because another version may call it secret."""
     monkeypatch.setattr("coord.console.feed.Feed._search_schemas", AsyncMock())
-    store.put("production//app/password", "hunter2")
+    store.put("coord/config-schemas/%2Fapp%2F/last", '{"properties": {"password": {"type": "string"}}}')
+    store.put(key, "hunter2")
 
     with mounted(store) as browser:
-        page = loaded(browser, "keys?key=production//app/password")
+        page = browser.get("keys", params={"key": key}).text
+        dialog = browser.get("actions/edit-field?name=/app/&field=password")
 
-    assert "still searching" in page
+    assert "hunter2" not in page + dialog.text
+    assert "Still searching" in page
+    assert "Still searching" in dialog.text
+
+
+def test_no_form_offers_to_reveal_a_drain(store, monkeypatch):
+    """The form would contain the drain's key."""
+    monkeypatch.setattr("coord.console.feed.Feed._search_schemas", AsyncMock())
+    key = f"production/coord/services/db/!drain/{quote(SECRET, safe='')}".encode()
+    store.put(key, "{}")
+
+    with mounted(store) as browser:
+        page = browser.get("keys", params={"key": abbreviate(key).decode()}).text
+
+    assert 'id="version-' in page
     assert "hunter2" not in page
+
+
+def test_a_drain_is_removed_without_sending_its_password_to_the_browser(store):
+    store.drains("db").add(SECRET, reason="update")
+
+    with mounted(store, show_values=False) as browser:
+        page = loaded(browser, "service?name=db")
+        dialog = loaded(browser, html.unescape(re.findall('data-action="/ops/(actions/undrain[^"]*)"', page)[0]))
+        outcome = browser.post("actions/undrain", data=hidden_fields(dialog)).text
+
+    assert store.drains("db").list() == []
+    assert "instance postgres://" in dialog
+    assert "data-copy" not in dialog
+    assert "hunter2" not in page + dialog + outcome
 
 
 def test_the_key_of_a_drain_is_shown_and_linked_without_its_password(store):
