@@ -144,9 +144,15 @@ class Writer:
         self._thread.start()
         return self
 
-    def __exit__(self, *error: object) -> None:
-        self._stop.set()
-        self._thread.join()
+    def __exit__(self, error_type: object, *_: object) -> None:
+        try:
+            # A put that a failover has swallowed can outlast the whole block.
+            if error_type is None:
+                enough = len(self.acknowledged) + 10
+                until(lambda: len(self.acknowledged) > enough, "further writes", PATIENCE)
+        finally:
+            self._stop.set()
+            self._thread.join()
 
     def _run(self) -> None:
         with Client(self._endpoints, timeout=10) as client:
