@@ -113,8 +113,7 @@ class Feed:
             try:
                 await self._follow(backfill)
             except* Compacted:
-                # If only the backfill was compacted, there is no gap to report.
-                self.gap = 0 if backfill else self.revision
+                self.gap = self.revision
                 backfill = 0
             except* CoordError as group:
                 self.error = _first_error(group)
@@ -259,7 +258,16 @@ class Feed:
         return without_overlaps(ranges)
 
     async def _watch(self, start: bytes, end: bytes, revision: int) -> None:
-        """Record the events of one `KeyRange`, beginning at `revision`, until the watch fails."""
+        """Record the events of one `KeyRange` until the watch fails. A compaction may shorten the backfill."""
+        while True:
+            try:
+                return await self._watch_from(start, end, revision)
+            except Compacted as error:
+                if not revision <= error.compact_revision <= self._start:
+                    raise
+                revision = error.compact_revision + 1  # the first whose events still have their previous values
+
+    async def _watch_from(self, start: bytes, end: bytes, revision: int) -> None:
         watch = self._client.watch(
             start, range_end=end or None, from_revision=revision, previous=True, on_compacted="raise"
         )
