@@ -16,6 +16,7 @@ from coord._core.keys import as_text, prefix_end
 from coord.console.cache import PATIENCE
 from coord.console.escaping import clip
 from coord.console.key_ranges import EVERYTHING, KeyRange, covers, without_overlaps
+from coord.console.listing import skipping_queues
 from coord.console.lock_index import LockIndex
 from coord.console.long_keys import abbreviate
 from coord.console.lost_services import LostServices
@@ -31,8 +32,6 @@ _MAX_DEPARTURES: Final = 200
 _MAX_RECIPE_NAME: Final = 24
 _MAX_KEY: Final = 2000
 _PERMISSION_INTERVAL: Final = 2.0
-_SEARCH_PAGE: Final = 5000
-_QUEUES: Final = b"coord/queues/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,22 +186,10 @@ class Feed:
 
     async def _search_schemas(self) -> None:
         """Read the schemas of other namespaces. A namespace can be any prefix, so this has to list the keys."""
-        for start, end in self.ranges:
-            position = start
-            while end in (b"", b"\0") or position < end:
-                page = await self._client.range(
-                    position, range_end=end or None, limit=_SEARCH_PAGE, keys_only=True, timeout=None
-                )
-                for key in (item.key for item in page.items if item.key.rfind(SCHEMAS) > 0):
-                    if (schema := await self._client.get(key, timeout=None)) is not None:
-                        self.schemas.add(schema)
-                if not page.more:
-                    break
-
-                # Continue after the last key. If the page ends among the queues, skip the rest of their keys.
-                last = page.items[-1].key
-                namespace, in_queues, _ = last.partition(_QUEUES)
-                position = prefix_end(namespace + _QUEUES) if in_queues else last + b"\0"
+        for keys in self.ranges:
+            async for item in skipping_queues(self._client, keys, keys_only=True):
+                if item.key.rfind(SCHEMAS) > 0 and (schema := await self._client.get(item.key, timeout=None)):
+                    self.schemas.add(schema)
 
         self.searching = False
 

@@ -12,6 +12,8 @@ from typing import Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from coord import KeyValue, aio
+from coord.console.key_ranges import KeyRange
+from coord.console.listing import skipping_queues
 from coord.errors import PermissionDenied
 from coord.types import EventKind, LockGraph, LockState, LockWait, WatchEvent
 
@@ -20,7 +22,6 @@ T = TypeVar("T")
 
 _TICKET: Final = re.compile(rb"[0-9a-f]{1,16}-[0-9a-f]+")
 _CONCURRENCY: Final = 100
-_PAGE: Final = 1000
 
 
 class LockIndex:
@@ -39,14 +40,14 @@ class LockIndex:
         self._revision = 0
         self.complete = False
 
-    async def scan(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
+    async def scan(self, ranges: Iterable[KeyRange]) -> None:
         """Add the contenders that existed before the watch began. `ranges` are those that the user may read."""
         try:
             self._add(await self._read_through_leases())
         except PermissionDenied:  # a restricted user may not be able to inspect all leases
-            for start, end in ranges:
+            for keys in ranges:
                 with suppress(PermissionDenied):
-                    self._add(await self._read_range(start, end))
+                    self._add(await self._read_range(keys))
 
         self._deleted.clear()
         self.complete = True
@@ -61,21 +62,9 @@ class LockIndex:
         items = await _read_all(keys, partial(client.get, timeout=None))
         return [item for item in items if item is not None]
 
-    async def _read_range(self, start: bytes, end: bytes) -> list[KeyValue]:
+    async def _read_range(self, keys: KeyRange) -> list[KeyValue]:
         """Read the contenders in a range. The watch reports what changes between the pages."""
-        contenders: list[KeyValue] = []
-        while True:
-            page = await self._client.range(start, range_end=end or None, limit=_PAGE, timeout=None)
-            contenders += [item for item in page.items if _may_contend(item.key, item.lease)]
-            if not page.more:
-                return contenders
-
-            # Continue after the last key. If the page ends among the queues, skip the rest of their keys.
-            last = page.items[-1].key
-            if last.startswith(b"coord/queues/"):
-                start = b"coord/queues0"  # the first key after all queues
-            else:
-                start = last + b"\0"
+        return [item async for item in skipping_queues(self._client, keys) if _may_contend(item.key, item.lease)]
 
     def _add(self, items: Iterable[KeyValue]) -> None:
         """Add the result of a scan. Whatever the watch has reported meanwhile takes precedence."""

@@ -130,7 +130,7 @@ def test_a_secret_of_another_namespace_is_hidden(store, monkeypatch, namespace):
     history = store.range(f"{namespace}coord/config/", prefix=True).items[-1].name
 
     # The schemas are not in the server's recent past, and the search has to get past a queue to find them.
-    monkeypatch.setattr("coord.console.feed._SEARCH_PAGE", 1)
+    monkeypatch.setattr("coord.console.listing._PAGE", 1)
     store.queue("mail").put("1")
     store.compact(store.put("other", "1").header.revision)
 
