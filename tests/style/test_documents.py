@@ -113,10 +113,10 @@ def test_generated_pages_say_how_to_see_their_content() -> None:
             assert re.search(r"^\{# .*`make docs`.* #\}$", page, re.M), path.name
 
 
-def test_no_tab_or_admonition_is_indented() -> None:
-    """GitHub shows the examples in such a block as raw text. The blocks that begin with ``///`` need no indentation."""
+def test_tabs_and_warnings_use_the_syntax_of_github() -> None:
+    """GitHub shows the markers of MkDocs as text. It knows ``<details>``, and quotes that begin with ``[!WARNING]``."""
     for path in PAGES:
-        assert not re.search(r'^ *(=== "|!!! |\?\?\?\+? )', path.read_text(encoding="utf-8"), re.M), path.name
+        assert not re.search(r'^ *(=== "|!!! |\?\?\?\+? |///)', path.read_text(encoding="utf-8"), re.M), path.name
 
 
 def shell_commands(page: str) -> list[str]:

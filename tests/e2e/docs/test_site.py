@@ -161,6 +161,12 @@ def test_links_work() -> None:
     report(broken)
 
 
+def test_the_syntax_of_github_becomes_tabs_and_boxes() -> None:
+    assert re.findall(r'<label for="__tabbed_1_\d">(\w+)<', pages()["/manual/locks/"]) == ["Blocking", "asyncio"]
+    assert 'class="admonition warning"' in pages()["/migration/redis/"]
+    report([url for url, page in pages().items() if re.search(r"<details open>|<p>(\[!|///)", page)])
+
+
 def test_the_site_has_the_logo_of_the_console() -> None:
     assert (SITE / "assets/icon.svg").read_bytes() == (ROOT / "coord/console/static/icon.svg").read_bytes()
 
