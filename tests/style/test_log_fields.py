@@ -7,7 +7,7 @@ import re
 
 from tests.style.sources import ROOT, library
 
-REFERENCE = (ROOT / "docs/reference/logs.md").read_text(encoding="utf-8")
+REFERENCE = (ROOT / "docs/operations/monitoring.md").read_text(encoding="utf-8")
 
 COMPUTED = {"lost", "duplicate", "failed", "dead", "interrupted", "not_ready"}
 """The events that are not spelled out in a call of `log_fields`. Their own tests check them."""
@@ -15,7 +15,7 @@ COMPUTED = {"lost", "duplicate", "failed", "dead", "interrupted", "not_ready"}
 
 def table(heading: str) -> list[list[str]]:
     """Return the cells of the table in a section of the reference, without its header."""
-    section = REFERENCE.split(f"## {heading}\n")[1].split("\n## ")[0]
+    section = REFERENCE.split(f"## {heading}\n")[1].split("\n#")[0]
     _header, *rows = re.findall(r"^\| (.*) \|$", section, re.MULTILINE)
     return [row.split(" | ") for row in rows]
 

@@ -1,4 +1,4 @@
-"""Valid and invalid certificate chains, and whether coord and etcd accept them. See docs/operations/certificates.md."""
+"""Valid and invalid certificate chains, and whether coord and etcd accept them. See docs/operations/security.md."""
 
 from __future__ import annotations
 

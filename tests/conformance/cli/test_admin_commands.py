@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow  # they start many servers
 
 def shell_blocks(page: str, heading: str) -> list[list[str]]:
     """Return the commands in one section of a guide."""
-    section = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    section = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(f"## {heading}\n")[2].partition("\n#")[0]
     lines = [line for block in re.findall(r"```sh\n(.*?)```", section, re.S) for line in block.splitlines()]
     assert lines
     return [shlex.split(line) for line in lines]
@@ -39,7 +39,7 @@ def test_the_guide_on_authentication(fresh_server, capsys, monkeypatch):
     # The passwords that the commands will ask for, in order.
     monkeypatch.setattr("sys.stdin", io.StringIO("root secret\nshop:secret\r\nchanged\n"))
     for heading in ("Enable authentication", "Add a user for an application"):
-        for program, *words in shell_blocks("operations/authentication.md", heading):
+        for program, *words in shell_blocks("operations/security.md", heading):
             if program == "export":
                 monkeypatch.setenv("ETCDCTL_USER", "root:root secret")
             else:

@@ -23,10 +23,9 @@ PAGES = {
     "docs/integrations/flask.md": ["--extra=flask"],
     "docs/integrations/grpc.md": [],
     "docs/integrations/http-clients.md": ["--extra=httpx", "--extra=requests", "--extra=aiohttp"],
-    "docs/integrations/opentelemetry.md": ["--extra=opentelemetry", "opentelemetry-sdk>=1.30"],
-    "docs/integrations/prometheus.md": ["--extra=prometheus"],
     "docs/integrations/pydantic-settings.md": ["--extra=settings"],
     "docs/guides/database.md": ["--extra=sqlalchemy"],
+    "docs/operations/monitoring.md": ["--extra=prometheus", "--extra=opentelemetry", "opentelemetry-sdk>=1.30"],
 }
 
 

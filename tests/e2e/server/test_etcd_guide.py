@@ -30,7 +30,7 @@ RETIRE = guide("2. Retire the old server, and save its data")
 ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
 
 STATUS = code_blocks("repair-etcd.md", "Repair an etcd cluster")[0]
-WITHDRAW = code_blocks("secure-cluster.md", "Withdraw access")[0]
+WITHDRAW = code_blocks("security.md", "Withdraw access")[0]
 
 
 @pytest.fixture

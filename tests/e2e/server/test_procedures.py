@@ -115,7 +115,7 @@ def configure(founders: list[Machine]) -> None:
 
 @pytest.fixture
 def three(machines: list[Machine]) -> list[Machine]:
-    [command] = documented("cluster.md", "Start a cluster")
+    [command] = documented("server.md", "Start a cluster")
     assert f"--data-dir {DATA_DIR} " in command
     configure(machines[:3])
     start(machines[:3])
@@ -143,7 +143,7 @@ def losing_nothing(machines: list[Machine]) -> Iterator[None]:
 
 def test_each_member_is_wiped_and_only_restarted(three: list[Machine]) -> None:
     """Each member in turn restarts with its usual flags and no data. It must rejoin without any further command."""
-    [move_aside] = documented("cluster.md", "Replace a member")
+    [move_aside] = documented("server.md", "Replace a member")
     with losing_nothing(three):
         for machine in three:
             machine.kill()
@@ -183,7 +183,7 @@ def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: li
 
 def test_one_member_grows_to_five(machines: list[Machine]) -> None:
     """Four servers join a single one at the same time, with nothing but --join. The founder then loses its data."""
-    [command] = documented("cluster.md", "Add a member")
+    [command] = documented("server.md", "Add a member")
     assert {"--join", DATA_DIR} < set(shlex.split(command))
     first, *others = machines
     first.start()
@@ -227,8 +227,8 @@ def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certif
 
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
     """All three members stop, and a snapshot is restored on only the first. The other two start empty and copy it."""
-    [move_aside] = documented("cluster.md", "Replace a member")
-    [restore] = [block for block in documented("repair-cluster.md", "Restore a backup") if "snapshot restore" in block]
+    [move_aside] = documented("server.md", "Replace a member")
+    [restore] = [block for block in documented("backups.md", "Restore a backup") if "snapshot restore" in block]
     first, second, forgotten = three
 
     with second.connect() as client:
@@ -292,7 +292,7 @@ def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]
 
 def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     """Two of three members lose their data. `coord recover` on the third starts a new cluster, which they join."""
-    _stop, recover, *_ = documented("repair-cluster.md", "Recover from quorum loss")
+    _stop, recover, *_ = documented("backups.md", "Recover from quorum loss")
     survivor = three[0]
     with survivor.connect() as client:
         client.put("key", "acknowledged")

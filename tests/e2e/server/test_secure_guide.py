@@ -26,8 +26,8 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(600)]
 PATIENCE = 90
 USER = 1000
 QUOTA = 3_000_000_000
-GUIDES = "".join((ROOT / f"docs/{name}.md").read_text() for name in ("manual/production", "operations/secure-cluster"))
-MOVE_ASIDE = code_blocks("cluster.md", "Replace a member")[0]
+GUIDES = "".join((ROOT / f"docs/{name}.md").read_text() for name in ("manual/production", "operations/security"))
+MOVE_ASIDE = code_blocks("server.md", "Replace a member")[0]
 
 APPLICATION = """
 import itertools, time
@@ -290,7 +290,7 @@ def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(sit
 
 
 def test_a_new_host_is_installed_like_the_first_ones() -> None:
-    assert code_blocks("repair-cluster.md", "Prepare a new host")[0] == code_blocks("deployment.md", "systemd")[0]
+    assert code_blocks("backups.md", "Prepare a new host")[0] == code_blocks("deployment.md", "systemd")[0]
 
 
 def check_the_founders_settings(site: Site, names: str) -> None:
@@ -309,7 +309,7 @@ def renamed(command: str, old: str, new: str) -> str:
 
 
 def migrate_from_a_single_server(site: Site) -> None:
-    save, restore, add_user, *_ = code_blocks("secure-cluster.md", "Bring existing data")
+    save, restore, add_user, *_ = code_blocks("security.md", "Bring existing data")
 
     variables = {"ETCD_DATA_DIR": "/var/lib/coord/data", "COORD_ENDPOINTS": "http://127.0.0.1:2379"}
     mounts = {"/var/lib/coord": site.host.volume("disk-a")}
@@ -362,7 +362,7 @@ def start_the_retired_hosts_empty(site: Site) -> None:
 
 def restore_on_an_added_member(site: Site) -> None:
     site.run(f"export COORD_ENDPOINTS=file://$PWD/prod/root; {guide_command('snapshot save')}")
-    steps = Procedure("repair-cluster.md", "Restore a backup")
+    steps = Procedure("backups.md", "Restore a backup")
     assert "KEYS" in site.run(steps.take("Check the snapshot"))
 
     site.kill("abcdef")
@@ -374,7 +374,7 @@ def restore_on_an_added_member(site: Site) -> None:
 
 
 def recover_from_one_survivor(site: Site) -> None:
-    steps = Procedure("repair-cluster.md", "Recover from quorum loss")
+    steps = Procedure("backups.md", "Recover from quorum loss")
     site.kill("ief")
     site.run_on_hosts("f", steps.take("Stop all members"))
     site.run_on_hosts("f", steps.take("Recover the survivor's data") + " --yes")
@@ -412,7 +412,7 @@ def finish_the_repair(site: Site, steps: Procedure, names: str, *, counter: int)
 
 
 def replace_all_keys(site: Site) -> None:
-    show_id, create, review, add_user, *_ = code_blocks("secure-cluster.md", "Replace all keys")
+    show_id, create, review, add_user, *_ = code_blocks("security.md", "Replace all keys")
     before = site.run(show_id)
     site.run(renamed(create, "abc", "fgh"))
 

@@ -15,7 +15,7 @@ def revoke_a_certificate(prod: Path) -> None:
     revoked = revocation_list(prod / "ca/users.crt", prod.parent / "leaked/tls.crt")
     for file in prod.glob("*/server.yaml"):
         file.with_name("users.crl").write_bytes(revoked)
-        file.write_text(file.read_text() + code_blocks("certificates.md", "Revoke a certificate")[0])
+        file.write_text(file.read_text() + code_blocks("security.md", "Revoke a certificate")[0])
 
 
 def request_version(host: str, user: str) -> str:
