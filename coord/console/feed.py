@@ -22,7 +22,7 @@ from coord.console.long_keys import abbreviate
 from coord.console.lost_services import LostServices
 from coord.console.permissions import WriteAccess
 from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
-from coord.types import Access, EventKind, WatchEvent
+from coord.types import Access, AsyncWatch, EventKind, WatchEvent
 
 SERVICES: Final = b"coord/services/"
 TAIL_LENGTH: Final = 5000
@@ -76,6 +76,7 @@ class Feed:
         self._user = user
         self._versions: Counter[bytes] = Counter()  # the number of events, by recipe
         self._start = 0  # the revision of the store when the watch began
+        self._first_start = 0  # the same for the first watch
 
         self.locks = LockIndex(client)
         self.schemas = SchemaIndex()
@@ -137,6 +138,7 @@ class Feed:
         readable_key, _ = self.ranges[0]
         response = await self._client.range(readable_key, count_only=True)
         self._start = response.header.revision
+        self._first_start = self._first_start or self._start
         self.revision = self._start
 
         await self._read_schemas()
@@ -247,17 +249,21 @@ class Feed:
     async def _watch(self, start: bytes, end: bytes, revision: int) -> None:
         """Record the events of one `KeyRange` until the watch fails. A compaction may shorten the backfill."""
         while True:
+            if revision > self._first_start + 1:  # the backfill does not reach back to an earlier watch
+                self.gap = self.gap or self._first_start
+
+            watch = self._client.watch(
+                start, range_end=end or None, from_revision=revision, previous=True, on_compacted="raise"
+            )
             try:
-                return await self._watch_from(start, end, revision)
+                return await self._record_all(watch)
             except Compacted as error:
-                if not revision <= error.compact_revision <= self._start:
+                has_events = watch.revision >= revision  # to continue would leave a hole after them
+                if has_events or not revision <= error.compact_revision <= self._start:
                     raise
                 revision = error.compact_revision + 1  # the first whose events still have their previous values
 
-    async def _watch_from(self, start: bytes, end: bytes, revision: int) -> None:
-        watch = self._client.watch(
-            start, range_end=end or None, from_revision=revision, previous=True, on_compacted="raise"
-        )
+    async def _record_all(self, watch: AsyncWatch) -> None:
         async with watch:
             async for batch in watch:
                 for event in batch.events:

@@ -1,11 +1,13 @@
 """The list of changes misses nothing after a compaction, or else says so."""
 
 import asyncio
+import re
 
 import pytest
 
 import coord
 from coord.console.feed import Feed
+from coord.errors import Unavailable
 from tests.e2e.console.pages import loaded, mounted
 from tests.support.waiting import until
 
@@ -69,3 +71,34 @@ def test_changes_that_are_compacted_during_the_start_are_reported_as_missing(com
 
     with mounted(compacted) as browser:
         until(lambda: NOTICE in loaded(browser, "tail"), "the gap is reported")
+
+
+def test_changes_that_are_compacted_after_a_failed_start_are_reported_as_missing(compacted, monkeypatch):
+    def write_compact_and_fail():
+        compacted.put("during", "1")
+        compact(compacted)
+        raise Unavailable("the connection was lost")
+
+    before_the_first_watch(monkeypatch, write_compact_and_fail)
+
+    with mounted(compacted) as browser:
+        until(lambda: NOTICE in browser.get("tail").text, "the gap is reported")
+
+
+@pytest.mark.same_on_etcd
+def test_a_compaction_in_the_middle_of_the_replay_leaves_no_silent_hole(compacted, monkeypatch):
+    record = Feed._record
+
+    def record_after_compaction(feed, event, now):
+        monkeypatch.setattr(Feed, "_record", record)
+        compacted.compact(newest)
+        record(feed, event, now)
+
+    for _ in range(40):  # more than the client buffers, so the replay comes in parts
+        compacted.put("large", b"x" * 1_000_000)
+    compacted.put("last", "1")
+    newest = compacted.put("other", "1").header.revision
+    monkeypatch.setattr(Feed, "_record", record_after_compaction)
+
+    with mounted(compacted) as browser:
+        until(lambda: re.search(f">last<|{NOTICE}", loaded(browser, "tail")), "the change or the gap is shown")
