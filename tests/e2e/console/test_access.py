@@ -117,7 +117,7 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
     # Count the keys that the scan examines, and let it read ten at a time.
     examined = Mock(wraps=lock_index._may_contend)
     monkeypatch.setattr(lock_index, "_may_contend", examined)
-    monkeypatch.setattr(lock_index, "_PAGE", 10)
+    monkeypatch.setattr("coord.console.listing._PAGE_WITH_VALUES", 10)
 
     with mounted(store) as browser:
         log_in(browser, "bo")
