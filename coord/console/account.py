@@ -280,9 +280,10 @@ async def _has_users(client: aio.Client, options: Mapping[str, Any]) -> bool:
             return (await client.auth.status(timeout=3)).enabled
 
         # etcd 3.4 has no status call, and a plain read would succeed with a certificate. So try a wrong password.
+        # The call is one of administration, because a client sends no other to an open server that lacks its user.
         wrong_login = {"user": "coord-console", "password": secrets.token_hex()}
         async with aio.Client(**{**options, **wrong_login}) as stranger:
-            await stranger.range(b"coord", count_only=True, timeout=3)
+            await stranger.auth.roles(timeout=3)
     except (AuthenticationFailed, PermissionDenied):  # only a cluster with authentication rejects anyone
         return True
     return False
