@@ -10,15 +10,24 @@ import base64
 import json
 import shutil
 import subprocess
+import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from apscheduler.schedulers.background import BackgroundScheduler
+from celery import Celery
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from pydantic import BaseModel
 
 import coord
-from coord.errors import BarrierBroken, PermissionDenied, QueueEmpty
+from coord.cli.secure_cluster.cluster_folder import ClusterFolder
+from coord.errors import BarrierBroken, ConfigInvalid, PermissionDenied, QueueEmpty, UsageError
+from coord.integrations import apscheduler, celery, opentelemetry
 from coord.server.storage.files import RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.types import Access, JobState, PartState, RunOutcome
@@ -27,13 +36,17 @@ from tests.e2e.server.recordings import PATIENCE, wait_until_recorded
 from tests.e2e.support import subprocesses
 from tests.server.storage.archives import unpack
 from tests.support import golang
-from tests.support.servers import ETCD, Port
+from tests.support.cli import CliResult, run_cli
+from tests.support.servers import ETCD, Port, ServerProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
 ARCHIVES = sorted(Path(__file__).with_name("stored").glob("*.tar.gz"))
-CENTURY = 100 * 365 * 86400
+DAY = 86400
+CENTURY = 100 * 365 * DAY
+PAST = datetime(1980, 1, 1, tzinfo=UTC)
+FUTURE = datetime(2120, 1, 1, tzinfo=UTC)
 DEFAULTS = {"workers": 1, "country": "DE", "db": {"host": "localhost", "port": 5432}}
 SETTINGS = {"workers": 8, "country": "007", "db": {"host": "db-1", "port": 5432}}
 
@@ -44,7 +57,20 @@ class Mail:
     copies: int = 1
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.gz"))
+class Profile(BaseModel):
+    name: str = ""
+    email: str = ""
+
+
+def release_of(archive: Path) -> str:
+    return archive.name.removesuffix(".tar.gz")
+
+
+since_2_0 = pytest.mark.parametrize("stored", ARCHIVES[1:], indirect=True, ids=release_of)
+on_one_server = pytest.mark.parametrize("server", ["stopped"], indirect=True)  # the other tests compare the servers
+
+
+@pytest.fixture(params=ARCHIVES, ids=release_of)
 def stored(request, tmp_path):
     directory = tmp_path / "stored"
     unpack(request.param, directory)
@@ -160,19 +186,6 @@ def test_typed_paused_and_gated_queues(client):
     paused.resume()
     gated.put("two of two")
     for queue, item in [(paused, "held back"), (gated, "one of two")]:
-        with queue.take(timeout=PATIENCE) as job:
-            assert job.item == item
-
-
-@pytest.mark.parametrize("stored", ARCHIVES[1:], indirect=True, ids=lambda path: path.name.removesuffix(".tar.gz"))
-def test_successors_and_named_arrivals(client):
-    """The first release has neither."""
-    assert [client.latch("named", 3).arrive(name) for name in "ab"] == [2, 1]
-
-    queue = client.queue("refreshes")
-    [running] = queue.in_progress()
-    client.lease.revoke(running.lease)
-    for item in ("running", "successor"):
         with queue.take(timeout=PATIENCE) as job:
             assert job.item == item
 
@@ -321,3 +334,170 @@ def test_a_recorded_history_is_read_and_continued(stored):
             client.compact(wait_until_recorded(client))
 
         assert holders() == ["monday", "tuesday", "wednesday"]
+
+
+# --- The formats that 2.0.0 has added
+
+
+@since_2_0
+def test_successors_and_named_arrivals(client):
+    assert [client.latch("named", 3).arrive(name) for name in "ab"] == [2, 1]
+
+    queue = client.queue("refreshes")
+    [running] = queue.in_progress()
+    client.lease.revoke(running.lease)
+    for item in ("running", "successor"):
+        with queue.take(timeout=PATIENCE) as job:
+            assert job.item == item
+
+
+@since_2_0
+@on_one_server
+def test_unset_fields_and_the_trace_of_a_job(client: coord.Client, request: pytest.FixtureRequest) -> None:
+    with client.queue("profiles", model=Profile).take(timeout=PATIENCE) as job:
+        assert job.item.model_dump(exclude_unset=True) == {"name": "ada"}
+
+    opentelemetry.instrument(tracer_provider=TracerProvider())
+    request.addfinalizer(opentelemetry.uninstrument)
+    spans = []
+    with client.queue("traced").consume(lambda _: spans.append(trace.get_current_span())).start():
+        until(lambda: spans, "the job has run", seconds=PATIENCE)
+    assert spans[0].get_span_context().trace_id == 0xC0FFEE
+
+
+@since_2_0
+@on_one_server
+def test_a_run_that_was_due_during_a_pause_stays_skipped(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pause has covered the first midnight. The clock now approaches the second."""
+    second_midnight = PAST.timestamp() + 2 * DAY
+    offset = second_midnight - 1 - time.monotonic()
+    monkeypatch.setattr(time, "time", lambda: time.monotonic() + offset)
+
+    nightly = client.every(DAY, name="nightly")
+    with nightly.start(lambda: None):
+        runs = until(nightly.history, "the job has run", seconds=PATIENCE)
+    assert [run.due for run in runs] == [second_midnight]
+
+
+@since_2_0
+@on_one_server
+def test_a_restart_does_not_prolong_the_period_of_a_unique_job(client: coord.Client) -> None:
+    assert client.get("coord/unique/overdue/done")
+    assert client.unique("overdue", period=3600).run(lambda: "again") == "again"
+
+
+@since_2_0
+@on_one_server
+def test_the_window_of_a_rate_limit(client: coord.Client) -> None:
+    """The bucket has gained a token since the three takes, but they are still in the window."""
+    assert not client.rate_limit("exports", 3, per=CENTURY).try_acquire()
+    assert client.rate_limit("exports", 3, per=CENTURY, burst=3).try_acquire()
+
+
+@since_2_0
+@on_one_server
+def test_crashed_parts_and_their_cleanup(client: coord.Client) -> None:
+    def parts(job: str) -> dict[str, PartState]:
+        return {part.name: part.state for part in client.progress(job).status().parts}
+
+    assert parts("abandoned") == {"a": PartState.VANISHED}
+    assert parts("endless") == {"ended": PartState.FINISHED, "running": PartState.RUNNING}
+
+    with client.progress("any other job"):
+        pass
+    assert parts("abandoned") == {}
+    assert parts("endless") == {"running": PartState.RUNNING}
+
+
+@since_2_0
+@on_one_server
+def test_the_scope_and_the_delayed_releases_of_an_owner(client: coord.Client) -> None:
+    pinned = client.lock("pinned").holder()
+    owner = client.lock("after").holder().owner
+    assert owner.delayed == (pinned.key.decode().removeprefix("pinned/"),)
+    assert owner.scope == pinned.owner.scope != ""
+
+
+@since_2_0
+@on_one_server
+def test_the_secrets_types_and_export_of_a_stopped_application(
+    stored: Path, server: ServerProcess, client: coord.Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def config(*words: str) -> CliResult:
+        result = run_cli(capsys, f"--endpoints={server.endpoint}", "--user=root:root's password", "config", *words)
+        assert result.code == 0, result.err
+        return result
+
+    # Only the last model says that this is text, and not a boolean.
+    (stored / "norway.yaml").write_text("country: NO")
+    config("apply", "vault", str(stored / "norway.yaml"))
+    assert client.get("vault/country").text == "NO"
+
+    config("apply", "vault", str(stored / "export.yaml"), "--prune")
+    assert {item.key: item.text for item in client.scan("vault/")} == {
+        b"vault/country": "SE",
+        b"vault/password": "hunter2",
+    }
+
+    # The secret stays hidden even if the next model no longer declares it.
+    client.delete("coord/config-schemas/vault%2F/last")
+    assert "secrets are left out: password" in config("export", "vault").err
+
+
+@since_2_0
+@on_one_server
+def test_the_requirements_of_a_running_application(client: coord.Client) -> None:
+    with pytest.raises(ConfigInvalid, match="currency would be deleted, but is required"):
+        client.config("shop").check({"currency": None})
+    with pytest.raises(ConfigInvalid, match="port"):
+        client.config("shop").check({"db/user": "shop"})
+
+
+@since_2_0
+@on_one_server
+def test_a_standby_of_apscheduler_continues_with_the_recorded_times(client: coord.Client) -> None:
+    with coord.use_as_default(client):
+        scheduler = apscheduler.lead(BackgroundScheduler(timezone="UTC"), "jobs")
+        scheduler.add_job(time.time, "interval", id="sync", name="sync", seconds=DAY)
+        scheduler.start(paused=True)
+        try:
+            with client.election("jobs").lead():
+                scheduler.resume()
+                until(lambda: client.range("jobs/", prefix=True).count == 2, "it is a standby", seconds=PATIENCE)
+            until(lambda: scheduler.get_job("sync").next_run_time == FUTURE, "it has the time", seconds=PATIENCE)
+        finally:
+            scheduler.shutdown()
+
+
+@since_2_0
+@on_one_server
+def test_a_beat_does_not_catch_up_on_a_task_that_was_absent(client: coord.Client) -> None:
+    """Both tasks were last sent in `PAST`, but the last beat lacked one of them."""
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.beat_schedule = {task: {"task": task, "schedule": DAY} for task in ("kept", "dropped")}
+
+    with coord.use_as_default(client):
+        beat = celery.Scheduler(app)
+        until(lambda: beat.tick() > 0 and beat.schedule["kept"].total_run_count, "it has caught up", seconds=PATIENCE)
+    assert beat.schedule["dropped"].total_run_count == 0
+
+
+@since_2_0
+def test_a_padded_entry_of_the_log(client: coord.Client) -> None:
+    padded = client.get("padded")
+    assert (padded.text, padded.version) == ("x" * 1000, 2)
+
+
+@since_2_0
+def test_the_copy_of_lost_settings_serves_as_a_cache_file(stored: Path, closed_port: int) -> None:
+    with (
+        coord.connect(f"http://127.0.0.1:{closed_port}") as client,
+        client.config("app", defaults=DEFAULTS, cache_file=stored / "emptied.json.previous", timeout=0.5) as config,
+    ):
+        assert config.current == SETTINGS
+
+
+@since_2_0
+def test_a_clusters_folder_knows_who_has_had_a_key(stored: Path) -> None:
+    with pytest.raises(UsageError, match="shop has had another key"):
+        ClusterFolder(stored / "cluster").refuse_second_key("shop")
