@@ -28,6 +28,7 @@ import coord
 from coord.cli.secure_cluster.cluster_folder import ClusterFolder
 from coord.errors import BarrierBroken, ConfigInvalid, PermissionDenied, QueueEmpty, UsageError
 from coord.integrations import apscheduler, celery, opentelemetry
+from coord.recipes.scheduling.every import JobRunner
 from coord.server.storage.files import RealFiles
 from coord.server.storage.lmdb_backend import LmdbBackend
 from coord.types import Access, JobState, PartState, RunOutcome
@@ -368,10 +369,18 @@ def test_unset_fields_and_the_trace_of_a_job(client: coord.Client, request: pyte
 @since_2_0
 @on_one_server
 def test_a_run_that_was_due_during_a_pause_stays_skipped(client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pause has covered the first midnight. The clock now approaches the second."""
+    """The pause has covered the first midnight. The second comes as soon as the job waits for it."""
     second_midnight = PAST.timestamp() + 2 * DAY
-    offset = second_midnight - 1 - time.monotonic()
-    monkeypatch.setattr(time, "time", lambda: time.monotonic() + offset)
+    now = second_midnight - 1
+
+    async def sleep_until_midnight(runner: JobRunner, guard: object, _milliseconds: float, revision: int) -> None:
+        nonlocal now
+        now = second_midnight
+        await sleep(runner, guard, 10, revision)
+
+    sleep = JobRunner._sleep
+    monkeypatch.setattr(JobRunner, "_sleep", sleep_until_midnight)
+    monkeypatch.setattr(time, "time", lambda: now)
 
     nightly = client.every(DAY, name="nightly")
     with nightly.start(lambda: None):
