@@ -10,7 +10,7 @@ import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from hashlib import blake2b
@@ -18,8 +18,17 @@ from itertools import islice
 from typing import Final
 
 from apscheduler.job import Job
-from apscheduler.jobstores.base import JobLookupError
+from apscheduler.triggers.base import BaseTrigger
+from apscheduler.triggers.combining import AndTrigger, OrTrigger
 from apscheduler.triggers.interval import IntervalTrigger
+
+from coord.integrations._job_faults import JobFaults
+
+_CALENDAR_INTERVAL: tuple[type[BaseTrigger], ...] = ()
+with suppress(ImportError):  # new in APScheduler 3.11
+    from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
+
+    _CALENDAR_INTERVAL = (CalendarIntervalTrigger,)
 
 MAX_JOBS: Final = 200
 """For how many jobs the next run is recorded. The record is written with every run, so it must stay small."""
@@ -32,48 +41,77 @@ _PROGRAM_START: Final = _now.created - _now.relativeCreated / 1000
 
 
 def has_jitter(job: Job) -> bool:
-    """Return whether the job's trigger adds a random delay."""
-    return bool(getattr(job.trigger, "jitter", None))
+    """Return whether the job's trigger, or a part of it, adds a random delay."""
+    with suppress(Exception):  # in a trigger of the user's own, this attribute may be anything
+        return any(getattr(part, "jitter", None) for part in _parts(job.trigger))
+    return False
 
 
 def has_own_times(job: Job) -> bool:
     """Return whether two processes may disagree about when this job is due. A paused job is never due."""
-    return job.next_run_time is not None and (isinstance(job.trigger, IntervalTrigger) or has_jitter(job))
+    if job.next_run_time is None:
+        return False
+    intervals = IntervalTrigger, *_CALENDAR_INTERVAL
+    return has_jitter(job) or any(isinstance(part, intervals) for part in _parts(job.trigger))
 
 
-def next_runs(jobs: Iterable[Job]) -> dict[str, float]:
+def next_runs(jobs: Iterable[Job], faults: JobFaults) -> dict[str, float]:
     """Return the next run of the first jobs that have their own times, by a name that all processes agree on."""
-    first = islice(filter(has_own_times, jobs), MAX_JOBS)
-    return {_name_with_start(job): job.next_run_time.timestamp() for job in first}
+    runs = {}
+    for job in islice(filter(has_own_times, jobs), MAX_JOBS):
+        with faults.contained(job):
+            runs[_name_with_start(job)] = job.next_run_time.timestamp()
+    return runs
 
 
-def adopt(recorded: Mapping[str, float], jobs: Iterable[Job], last_run: datetime) -> None:
+def adopt(recorded: Mapping[str, float], jobs: Iterable[Job], last_run: datetime, faults: JobFaults) -> None:
     """Move each job to the first run after `last_run` that follows from its recorded time."""
-    jobs = list(filter(has_own_times, jobs))
-    counts = Counter(name for job in jobs for name in (_name(job), _name_with_start(job)))
     times = {name.partition("/")[0]: run for name, run in recorded.items()} | dict(recorded)
 
-    for job in jobs:
-        # A release that sets another start date keeps its own times.
-        name = _name(job) if _starts_with_process(job) else _name_with_start(job)
+    counts = Counter[str]()
+    found = []
+    for job in filter(has_own_times, jobs):
+        with faults.contained(job):
+            counts.update({_name(job), _name_with_start(job), _name_in_2_0(job)})
+
+            # A release that sets another start date keeps its own times.
+            name = _name(job) if any(map(_starts_with_process, _parts(job.trigger))) else _name_with_start(job)
+            found.append((job, name if name in times else _name_in_2_0(job)))
+
+    for job, name in found:
         if name not in times or counts[name] > 1:  # jobs that look alike would all get the time of one
             continue
 
-        run = datetime.fromtimestamp(times[name], job.trigger.timezone)
-        while run is not None and run <= last_run:
-            run = job.trigger.get_next_fire_time(run, last_run + timedelta(microseconds=1))
-
-        if run is not None:
-            with suppress(JobLookupError):  # removed by another thread
-                job.modify(next_run_time=run)
+        with faults.contained(job):
+            run = datetime.fromtimestamp(times[name], job.next_run_time.tzinfo)
+            if following := follow(job.trigger, run, last_run):
+                job.modify(next_run_time=following)
 
 
-def _starts_with_process(job: Job) -> bool:
-    """Return whether the job's interval counts from a moment at which this process was running, as by default."""
-    if not isinstance(job.trigger, IntervalTrigger):
+def follow(trigger: BaseTrigger, run: datetime | None, last_run: datetime) -> datetime | None:
+    """Step from `run` to the trigger's first run after `last_run`. Return None if it has none."""
+    while run is not None and run.timestamp() <= last_run.timestamp():  # APScheduler also accepts naive times
+        run = trigger.get_next_fire_time(run, last_run + timedelta(microseconds=1))
+    return run
+
+
+def _parts(trigger: BaseTrigger) -> Iterator[BaseTrigger]:
+    """Yield the trigger, and all those that it combines."""
+    yield trigger
+    if isinstance(trigger, AndTrigger | OrTrigger):
+        for part in getattr(trigger, "triggers", ()):
+            yield from _parts(part)
+
+
+def _starts_with_process(trigger: BaseTrigger) -> bool:
+    """Return whether an interval counts from a moment at which this process was running, as by default."""
+    if isinstance(trigger, _CALENDAR_INTERVAL):
+        first_day = datetime.fromtimestamp(_PROGRAM_START, trigger.timezone).date()
+        return bool(first_day <= trigger.start_date <= datetime.now(trigger.timezone).date())
+    if not isinstance(trigger, IntervalTrigger):
         return False
 
-    start, interval = job.trigger.start_date, job.trigger.interval
+    start, interval = trigger.start_date, trigger.interval
     if start is None or start.timestamp() < _PROGRAM_START:
         return False
 
@@ -83,13 +121,28 @@ def _starts_with_process(job: Job) -> bool:
 
 
 def _name(job: Job) -> str:
-    """Return a name that changes with the job's schedule, except with its start date."""
-    return _digest((job.name, _id_or_arguments(job), str(job.trigger)), size=6)
+    """Return a name that changes with the job's schedule, except with its start dates."""
+    schedule = str(job.trigger)
+    for part in _parts(job.trigger):
+        if isinstance(part, _CALENDAR_INTERVAL):  # the only class whose text includes that date
+            schedule = schedule.replace(f"start_date='{part.start_date}'", "")
+    return _digest((job.name, _id_or_arguments(job), schedule), size=6)
 
 
 def _name_with_start(job: Job) -> str:
-    start = getattr(job.trigger, "start_date", None)
-    return f"{_name(job)}/{_digest(start and start.timestamp(), size=4)}"
+    starts = [_start(part) for part in _parts(job.trigger)]
+    return f"{_name(job)}/{_digest(starts if len(starts) > 1 else starts[0], size=4)}"
+
+
+def _name_in_2_0(job: Job) -> str:
+    """Return the name in a record of coord 2.0. It differs for a combined trigger, whose parts it disregards."""
+    name = _digest((job.name, _id_or_arguments(job), str(job.trigger)), size=6)
+    return f"{name}/{_digest(_start(job.trigger), size=4)}"
+
+
+def _start(trigger: BaseTrigger) -> object:
+    start = getattr(trigger, "start_date", None)
+    return start.timestamp() if isinstance(start, datetime) else start
 
 
 def _digest(facts: object, size: int) -> str:
