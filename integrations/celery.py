@@ -5,12 +5,14 @@ transaction that fails if leadership has changed. A beat that was suspended betw
 cannot duplicate a task that its successor has sent.
 
 A leader that cannot reach its broker leaves the election before it records the run, so that its successor sends it.
+It also leaves after a failed send, whatever the error: the transports and result backends each have their own.
 """
 
 from __future__ import annotations
 
 import json
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from math import inf
 from typing import Any
@@ -22,7 +24,6 @@ from coord.ops import put
 try:
     from celery import Celery, beat, signals
     from celery.utils.time import maybe_make_aware
-    from kombu.exceptions import OperationalError
 except ImportError as error:
     raise ImportError("coord.integrations.celery needs Celery: pip install celery") from error
 
@@ -66,6 +67,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send a due task if this beat is the leader. Returns the seconds until the next call."""
+        try:
+            return self._tick(*arguments, **options)
+        except Exception as error:  # it ends Celery's loop, but not the process if beat is only one of its threads
+            self._leave_election(error)
+            raise
+
+    def _tick(self, *arguments: Any, **options: Any) -> float:
         if self._has_lost_broker:
             if not self._reaches_broker():
                 return BROKER_SECONDS
@@ -96,12 +104,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             super().apply_entry(entry, producer)
 
     def apply_async(self, *arguments: Any, **options: Any) -> Any:
-        """Send a task. If the broker fails, make way for another beat. It may have the task, so the run is spent."""
+        """Send a task. If that fails, make way for another beat. The broker may have the task, so the run is spent."""
         try:
             return super().apply_async(*arguments, **options)
         except beat.SchedulingError as error:
-            if isinstance(error.__context__, OperationalError):
-                self._leave_election(error.__context__)
+            self._leave_election(error)
             raise
 
     def _reaches_broker(self) -> bool:
@@ -118,7 +125,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                     limits = dict.fromkeys(("socket_timeout", "socket_connect_timeout"), connection.connect_timeout)
                     connection.transport_options = limits | connection.transport_options
                 connection.ensure_connection(max_retries=len(connection.alt), interval_start=0, interval_step=0)
-        except OperationalError as error:
+        except Exception as error:  # noqa: BLE001 - kombu does not convert a refused login to its own error
             self._leave_election(error)
             return False
 
@@ -128,7 +135,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _leave_election(self, error: BaseException) -> None:
         """Stay out of the election until the broker responds again."""
         if not self._has_lost_broker:
-            self.logger.error("beat: this process leaves the election until its broker responds: %s", error)
+            self.logger.error("beat: this process leaves the election, because it cannot send tasks: %s", error)
         self._has_lost_broker = True
         self._broker_seen_at = -inf
 
@@ -146,14 +153,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         sent_item = stored.range(0).first
         absent_item = stored.range(1).first
         self._times = json.loads(sent_item.value) if sent_item else {}
-
-        absent = []
-        if sent_item and absent_item and sent_item.mod_revision == absent_item.mod_revision:  # 1.12.0 writes only one
-            absent = json.loads(absent_item.value)
+        absent = json.loads(absent_item.value) if absent_item else []
 
         for name, entry in self.get_schedule().items():
             if name in self._times:
                 _resume(entry, datetime.fromisoformat(self._times[name]), was_absent=name in absent)
+
+        # Overdue tasks are sent in the schedule's order. A task whose send has just ended a term must not come first.
+        entries = self.get_schedule().items()
+        self.set_schedule(dict(sorted(entries, key=lambda named: maybe_make_aware(named[1].last_run_at))))
         self._heap = None  # the heap is ordered by the old times
 
         # The first run of a new task is due one period from now, even if all beats restart in the meantime.
@@ -178,5 +186,6 @@ def _resume(entry: Any, last_run: datetime, *, was_absent: bool) -> None:
     entry.last_run_at = last_run if zone else last_run.replace(tzinfo=None)
 
     # A task that was not in the schedule has missed no run before this process started.
-    if was_absent and entry.is_due()[0]:
-        entry.last_run_at = max(entry.last_run_at, started, key=maybe_make_aware)
+    with suppress(Exception):  # Celery logs a schedule that fails, and goes on with the others
+        if was_absent and entry.is_due()[0]:
+            entry.last_run_at = max(entry.last_run_at, started, key=maybe_make_aware)

@@ -7,12 +7,14 @@ loop. It returns the seconds to sleep, which is 0 after it has sent a task. `Rec
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import pytest
+from amqp.exceptions import AccessRefused, NotAllowed
 from celery import Celery
 from celery.schedules import crontab, schedule
 from kombu.exceptions import OperationalError
@@ -180,9 +182,30 @@ def test_a_naive_clock_is_read_as_celery_reads_it(zone: str, coord_client) -> No
         time.tzset()
 
 
-@pytest.mark.parametrize(("error", "leads"), [(OperationalError, False), (TypeError, True)])
-def test_a_beat_resigns_if_a_send_fails_because_of_the_broker(error, leads: bool, coord_client, monkeypatch) -> None:
-    """Another beat could not send a task with invalid arguments either."""
+def leads(client: coord.Client) -> bool:
+    return client.election("celery-beat/shop/leader").leader() is not None
+
+
+@pytest.mark.parametrize("error", [OperationalError, AccessRefused, NotAllowed, RuntimeError])
+def test_a_beat_whose_login_is_refused_makes_way_until_it_is_accepted(error, coord_client, monkeypatch) -> None:
+    now = datetime(2031, 1, 15, tzinfo=UTC)
+    hourly = schedule(3600, nowfun=lambda: now)
+    refused = new_leader(coord_client, report=hourly)
+
+    now += timedelta(hours=2)
+    with monkeypatch.context() as patch:
+        patch.setattr("kombu.transport.memory.Transport.establish_connection", Mock(side_effect=error("refused")))
+        for _ in range(2):
+            refused.tick()
+            assert not leads(coord_client)
+
+    # The run was not recorded as sent, so whoever leads next sends it.
+    assert not refused.sent
+    until(lambda: refused.tick() is not None and refused.sent, "it has joined again, and sent the task")
+
+
+@pytest.mark.parametrize("error", [OperationalError, AccessRefused, TypeError])
+def test_a_beat_makes_way_if_a_send_fails(error, coord_client, monkeypatch) -> None:
     now = datetime(2031, 1, 15, tzinfo=UTC)
     beat = new_leader(coord_client, report=schedule(3600, nowfun=lambda: now))
     monkeypatch.setattr(beat, "send_task", Mock(side_effect=error))
@@ -191,4 +214,50 @@ def test_a_beat_resigns_if_a_send_fails_because_of_the_broker(error, leads: bool
     beat.tick()
 
     beat.send_task.assert_called_once()
-    assert bool(coord_client.election("celery-beat/shop/leader").leader()) == leads
+    assert not leads(coord_client)
+
+
+def test_a_task_that_is_always_due_and_never_sent_does_not_stop_the_others(coord_client) -> None:
+    """Each failed send ends a term, and each term begins with both tasks overdue."""
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    app.conf.beat_schedule = {
+        "broken": {"task": "broken", "schedule": 1e-6, "args": 1, "last_run_at": yesterday - timedelta(days=1)},
+        "report": {"task": "report", "schedule": 3600, "last_run_at": yesterday},
+    }
+
+    beat = RecordingScheduler(app)
+    until(lambda: beat.tick() is not None and beat.sent, "a task is sent")
+    assert beat.sent == ["report"]
+
+
+def test_a_beat_whose_loop_ends_with_an_error_makes_way(coord_client, monkeypatch) -> None:
+    """Its process lives on if beat is only one of the threads."""
+    now = datetime(2031, 1, 15, tzinfo=UTC)
+    beat = new_leader(coord_client, report=schedule(3600, nowfun=lambda: now))
+    monkeypatch.setattr(beat, "Producer", Mock(side_effect=AccessRefused))
+
+    now += timedelta(hours=2)
+    with pytest.raises(AccessRefused):
+        beat.tick()
+    assert not leads(coord_client)
+
+
+def test_a_restored_task_whose_schedule_fails_does_not_prevent_the_takeover(coord_client, monkeypatch) -> None:
+    broken = schedule(3600)
+    new_leader(coord_client, broken=broken)
+    new_leader(coord_client)
+
+    monkeypatch.setattr(broken, "is_due", Mock(side_effect=RuntimeError))
+    new_leader(coord_client, broken=broken)
+    assert leads(coord_client)
+
+
+def test_a_beat_continues_from_a_record_without_a_list_of_absent_tasks(coord_client) -> None:
+    """That is all that 1.12.0 has stored."""
+    now = datetime(2031, 1, 15, 12, tzinfo=UTC)
+    times = {"overdue": "2031-01-15T10:00:00+00:00", "recent": "2031-01-15T11:30:00+00:00"}
+    coord_client.put("celery-beat/shop/sent", json.dumps(times))
+
+    hourly = schedule(3600, nowfun=lambda: now)
+    assert new_leader(coord_client, overdue=hourly, recent=hourly).sent == ["overdue"]
