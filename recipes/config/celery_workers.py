@@ -17,15 +17,24 @@ _configs: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
 def resume_in_celery_workers(config: Any) -> None:
-    """Call the configuration's `after_fork` at the start of each worker, for as long as the configuration exists."""
-    _configs.add(config)
+    """Call the configuration's `after_fork` at the start of each worker, for as long as the configuration exists.
+
+    One that is opened after the pool has started, as in ``worker_ready``, belongs to the main process. Only the
+    replacements of workers inherit it, and its callback would begin to run there at some arbitrary time.
+    """
+    pool_library = sys.modules.get("billiard.process")
+    if pool_library is None or not pool_library.active_children():
+        _configs.add(config)
 
 
 def _connect() -> None:
     """Connect to Celery's signal. This waits for a fork, because Celery may be imported after the configuration."""
     signal = getattr(sys.modules.get("celery.signals"), "worker_process_init", None)
     if _configs and signal is not None:
-        signal.connect(_resume)  # has no effect the second time
+        # Move behind the application's receivers, which may open a configuration themselves. An earlier fork may
+        # have connected this one before them.
+        signal.disconnect(_resume)
+        signal.connect(_resume)
 
 
 def _resume(**_: object) -> None:
