@@ -249,3 +249,64 @@ def test_the_name_has_the_value_that_the_endpoint_receives(coord_client, declare
 
     with TestClient(app) as http:
         assert http.get(f"/{spelling}").json() is True
+
+
+Lowercase = Annotated[str, AfterValidator(str.lower)]
+
+
+def declaring(declared: Any) -> Any:
+    """Return a dependency that declares the parameter `row` with this type."""
+
+    def dependency(row: declared): ...
+
+    return Depends(dependency)
+
+
+def nested(inner: Any) -> Any:
+    return Depends(lambda result=inner: result)
+
+
+@pytest.mark.parametrize(
+    ("unrelated", "spelling"),
+    [(Lowercase, "Ann"), (int, "07"), (float, "1.50"), (date, "2031-01-05T00:00:00")],
+)
+@pytest.mark.parametrize("receives", ["directly", "beside an unrelated argument", "through a dependency"])
+def test_an_unrelated_dependency_does_not_change_what_the_endpoint_receives(
+    coord_client, unrelated, spelling, receives
+):
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
+    lock = Depends(coordinator.lock("{row}"))
+    audit = declaring(unrelated)
+    load = nested(declaring(str))
+
+    def directly(row: str, held=lock):
+        return held.name
+
+    def beside(row: str, audited=audit, held=lock):
+        return held.name
+
+    def through(loaded=load, held=lock):
+        return held.name
+
+    endpoints = {"directly": directly, "beside an unrelated argument": beside, "through a dependency": through}
+    routes = {"plain": [], "audited": [audit], "nested": [nested(audit)]}
+    for route, dependencies in routes.items():
+        app.get(f"/{route}/{{row}}", dependencies=dependencies)(endpoints[receives])
+
+    with TestClient(app) as http:
+        assert {http.get(f"/{route}/{spelling}").json() for route in routes} == {spelling}
+
+
+def test_only_an_argument_can_change_text_that_the_endpoint_does_not_declare(coord_client):
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
+    lock = Depends(coordinator.lock("{row}"))
+    lowercase = nested(declaring(Lowercase))
+
+    app.get("/argument/{row}")(lambda loaded=lowercase, held=lock: held.name)
+    app.get("/unrelated/{row}", dependencies=[lowercase])(lambda held=lock: held.name)
+
+    with TestClient(app) as http:
+        assert http.get("/argument/Ann").json() == "ann"
+        assert http.get("/unrelated/Ann").json() == "Ann"
