@@ -208,3 +208,31 @@ def test_a_crowd_gets_exactly_the_tokens_of_a_rate_limit(world, windowed):
         assert finish(world, programs).count(True) == 250
 
     assert txn.call_count < CROWD
+
+
+@pytest.mark.parametrize("lead", [0, 30])
+def test_a_stalled_crowd_warns_only_of_a_clock_that_is_wrong(world, caplog, lead):
+    """Another client takes tokens while the crowd's combined request is on its way."""
+    crowd, other = world.clients
+
+    def start_taking(client, lead=0):
+        bucket = TokenBucket(client.backend, b"api", Rate(1000.0, 10_000), lambda: world.clock.now() + lead)
+        return client.start(bucket.take(1, None))
+
+    finish(world, [start_taking(other)])
+    programs = [start_taking(crowd) for _ in range(CROWD)]
+    txn = crowd.backend.txn
+
+    async def stalled(request, **options):
+        if any(len(call.args[1]) > 1 for call in describe.call_args_list) and len(programs) == CROWD:
+            await crowd.backend.sleep(until=world.clock.now() + 2)
+            programs.append(start_taking(other, lead))
+            await crowd.backend.sleep(until=world.clock.now() + 0.5)
+        return await txn(request, **options)
+
+    with (
+        patch.object(TokenBucket, "describe", autospec=True, side_effect=TokenBucket.describe) as describe,
+        patch.object(crowd.backend, "txn", stalled),
+    ):
+        assert finish(world, programs) == [0.0] * (CROWD + 1)
+    assert ("ahead of the local clock" in caplog.text) == bool(lead)
