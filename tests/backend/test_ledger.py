@@ -14,6 +14,7 @@ sends.
 from __future__ import annotations
 
 import gc
+import math
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -21,11 +22,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from coord._backend.follow_ups import Send
 from coord._backend.ledger import BATCH_LIMIT, DENIED_INTERVAL, Ticket, TicketOwner
 from coord._backend.requests import SERVER_REQUEST_TIMEOUT, Request
 from coord._core.log_queue import log_queue
 from coord.errors import OutcomeUnknown, PermissionDenied, SpaceExceeded, Unavailable
-from coord.ops import Delete, Put, Txn
+from coord.ops import Delete, Get, Put, Txn
 from tests.backend.keeper_driver import DONE, Commit, ManualDriver, Renew, Revoke
 
 
@@ -648,6 +650,33 @@ def test_an_outcome_is_repeated_after_an_outage_and_logged_if_it_is_refused(capl
     assert driver.take(Commit).txn.then == (Delete(ticket.key),)
     log_queue.flush()
     assert "was not stored: the store is full" in caplog.text
+
+
+@pytest.mark.parametrize("trouble", ["none", "outage", "exception"])
+def test_a_follow_up_runs_after_the_outcome_and_cannot_stop_the_keeper(trouble: str) -> None:
+    read = Txn(then=(Get(b"successor"),))
+    results = []
+
+    async def follow_up(send: Send) -> None:
+        results.append(await send(read))
+        if trouble == "exception":
+            raise ValueError("a bug")
+
+    driver = ManualDriver()
+    ticket, unpin = pinned_ticket(driver)
+    ticket.outcome = OUTCOME
+    ticket.follow_up = follow_up
+    unpin()
+    driver.answer(driver.take(Commit), DONE)
+
+    commit = driver.take(Commit)
+    assert commit.txn == read
+    if trouble == "outage":
+        driver.answer(commit, error=Unavailable("no server"))
+    else:
+        driver.answer(commit, DONE)
+    assert results == ([] if trouble == "outage" else [DONE])
+    assert driver.keeper.ledger.wake_at == math.inf
 
 
 def test_a_claim_that_is_created_after_its_outcome_is_deleted() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 
 import pytest
@@ -19,6 +20,7 @@ from coord.events import CallEnded
 from coord.recipes.queue.successor import RECHECK_SECONDS
 from tests.recipes.faults import lose_responses
 from tests.recipes.queue.helpers import APPLIED, ROOT, drain, mail_queue
+from tests.support.waiting import PATIENCE
 
 
 def refresh(mail: Queue, item: str, **options) -> str:
@@ -128,6 +130,54 @@ async def test_jobs_that_end_together_wake_their_successors_together():
 
         assert (await mail.depth()).ready == len(keys)
     assert 0 < sum(isinstance(event, CallEnded) for event in events) < len(keys)
+
+
+@pytest.mark.parametrize("put_late", [False, True], ids=["put before the failure", "put while the thread goes on"])
+@pytest.mark.parametrize("ending", ["worker", "block", "nack"])
+async def test_a_successor_is_woken_if_a_thread_outlives_the_last_attempt(monkeypatch, ending, put_late):
+    """The keeper stores such a failure once the thread has returned."""
+    monkeypatch.setattr("coord.recipes.queue.producer.RECHECK_SECONDS", 100 * PATIENCE)
+    started = threading.Event()
+    finish = threading.Event()
+    failed = asyncio.Queue()
+
+    def linger():
+        started.set()
+        finish.wait(PATIENCE)
+
+    async def handle(job):
+        thread = asyncio.ensure_future(job.to_thread(linger))
+        await asyncio.to_thread(started.wait, PATIENCE)
+        if not put_late:
+            await mail.put("second", unique_key="k", rerun=True)
+
+        failed.put_nowait((job, thread))
+        if ending != "nack":
+            raise ValueError("the last attempt fails")
+        await job.nack(retry=False)
+
+    async with coord.aio.connect("memory://", namespace="shop/") as client:
+        mail = client.queue("mail", max_attempts=1)
+        await mail.put("first", unique_key="k")
+
+        if ending == "worker":
+            worker = mail.consume(handle).start()
+        else:
+            with contextlib.suppress(ValueError):
+                async with mail.take() as job:
+                    await handle(job)
+        job, thread = await failed.get()
+        await job.ended.wait(PATIENCE)
+        if ending == "worker":
+            await worker.stop()
+
+        await mail.put("second", unique_key="k", rerun=True)
+        assert (await mail.depth()).ready == 0
+
+        finish.set()
+        await asyncio.gather(thread, return_exceptions=True)
+        async with mail.take(timeout=PATIENCE) as successor:
+            assert successor.item == "second"
 
 
 def test_a_successor_keeps_its_delay_and_priority(sandbox):
