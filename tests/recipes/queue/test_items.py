@@ -40,11 +40,28 @@ class Login(BaseModel):
 MAIL = Mail("alice", datetime(2026, 1, 1, tzinfo=UTC), {7: (1, 2)})
 
 
-@pytest.mark.parametrize("item", [{7: 100}, {"a": [({None: 1},)]}, {True: 1}])
+@pytest.mark.parametrize(
+    "item",
+    [
+        {7: 100},
+        {"a": [({None: 1},)]},
+        {True: 1},
+        frozendict({7: 100}),
+        [frozendict(a={7: 100})],
+        {"a": frozendict({7: 100})},
+    ],
+)
 def test_keys_must_be_strings(sandbox: Sandbox, item: object) -> None:
     """JSON would silently turn these keys into strings, at any depth, so the consumer would get a different item."""
     with pytest.raises(UsageError, match="must be a str, got"):
         mail_queue(sandbox, item)
+
+
+@pytest.mark.parametrize("model", [None, Any, dict[str, Any], frozendict[str, Any]])
+def test_a_frozendict_arrives_like_a_dict(sandbox: Sandbox, model: Any) -> None:
+    assert drain(mail_queue(sandbox, frozendict(a=[frozendict(b=1)]), model=model)) == [{"a": [{"b": 1}]}]
+    with pytest.raises(UsageError):
+        mail_queue(sandbox, frozendict(a=frozendict({7: 1})), model=model)
 
 
 @pytest.mark.parametrize("item", [MAIL, Login(userName="alice")])
