@@ -13,6 +13,7 @@ from coord._core.durations import Timeout
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
+from coord._core.process_local import ProcessLocal
 from coord._wire import auth_pb2, convert, methods
 
 
@@ -28,7 +29,7 @@ def _permissions(response: Any) -> tuple[Permission, ...]:
     return tuple(Permission(Access(perm.permType), perm.key, perm.range_end) for perm in response.perm)
 
 
-class AsyncAuth(Checked):
+class AsyncAuth(Checked, ProcessLocal):
     """Manages users, roles and permissions: ``await client.auth.add_user("alice", "secret")``."""
 
     def __init__(self, caller: AsyncCaller) -> None:

@@ -13,6 +13,7 @@ from coord._client.caller import AsyncCaller
 from coord._core.durations import Timeout
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
+from coord._core.process_local import ProcessLocal
 from coord._core.waiting import async_in_thread
 from coord._system import files
 from coord._wire import convert, methods
@@ -45,7 +46,7 @@ class _PartialFile:
             self._temporary.unlink(missing_ok=True)
 
 
-class AsyncMaintenance(Checked):
+class AsyncMaintenance(Checked, ProcessLocal):
     """Manages members, alarms and snapshots: ``await client.maintenance.snapshot("backup.db")``."""
 
     def __init__(self, caller: AsyncCaller) -> None:

@@ -12,13 +12,14 @@ from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, KeyValue
+from coord._core.process_local import ProcessLocal
 from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes.stm import Attempt, Isolation, Result, TransactionRunner, _random, isolation_level
 
 
-class Transaction(Checked):
+class Transaction(Checked, ProcessLocal):
     """The transaction that `stm` passes to its function. It is valid until the function returns."""
 
     def __init__(self, attempt: Attempt) -> None:

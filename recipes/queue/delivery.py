@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from coord._core.durations import Duration
 from coord._core.misuse import Checked, CheckedCoroutine, refuses_with
+from coord._core.process_local import ProcessLocal
 from coord._core.validation import missing_attribute
 
 J = TypeVar("J")
@@ -77,7 +78,7 @@ class AsyncDelivery(_Replacements, Generic[A]):
         return PendingJob(self._take(timeout))
 
 
-class PendingJob(CheckedCoroutine[A], Checked):
+class PendingJob(CheckedCoroutine[A], Checked, ProcessLocal):
     """The result of `take` in asyncio: a coroutine that can also be used in ``async with``."""
 
     _job: A

@@ -10,10 +10,11 @@ from coord._core.durations import Timeout
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
+from coord._core.process_local import ProcessLocal
 from coord._wire import auth_pb2, methods
 
 
-class Auth(Checked):
+class Auth(Checked, ProcessLocal):
     """Manages users, roles and permissions: ``client.auth.add_user("alice", "secret")``."""
 
     def __init__(self, caller: Caller) -> None:
