@@ -1,4 +1,4 @@
-# The everyday commands. Each creates .venv if needed, from Python 3.11 or newer (PYTHON=… names another one).
+# The everyday commands. Each creates .venv if needed, from Python 3.15 or newer (PYTHON=… names another one).
 # `.venv/bin/nox --list` shows all tasks; see noxfile.py.
 
 PYTHON ?= python3
@@ -39,7 +39,7 @@ ifneq ($(origin PYTHON),file)
 endif
 
 $(NOX): constraints.txt | same-python
-	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or newer is needed; set PYTHON")'
+	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 15) or sys.exit("Python 3.15 or newer is needed; set PYTHON")'
 	@test -x .venv/bin/pip || $(PYTHON) -m venv .venv
 	@.venv/bin/pip install --quiet --disable-pip-version-check --constraint constraints.txt nox uv
 	@touch $@

@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -15,7 +16,7 @@ class StatusExtension(_message.Message):
     coord_version: str
     peer_certificate_expiry: int
     disk_full: bool
-    def __init__(self, coord_version: _Optional[str] = ..., peer_certificate_expiry: _Optional[int] = ..., disk_full: bool = ...) -> None: ...
+    def __init__(self, coord_version: _Optional[str] = ..., peer_certificate_expiry: _Optional[int] = ..., disk_full: _Optional[bool] = ...) -> None: ...
 
 class TimesRequest(_message.Message):
     __slots__ = ("first_revision", "last_revision")
@@ -47,4 +48,4 @@ class TimesResponse(_message.Message):
     times: _containers.RepeatedScalarFieldContainer[float]
     causes: _containers.RepeatedScalarFieldContainer[TimesResponse.Cause]
     more: bool
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., enabled: bool = ..., revisions: _Optional[_Iterable[int]] = ..., times: _Optional[_Iterable[float]] = ..., causes: _Optional[_Iterable[_Union[TimesResponse.Cause, str]]] = ..., more: bool = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., enabled: _Optional[bool] = ..., revisions: _Optional[_Iterable[int]] = ..., times: _Optional[_Iterable[float]] = ..., causes: _Optional[_Iterable[_Union[TimesResponse.Cause, str]]] = ..., more: _Optional[bool] = ...) -> None: ...

@@ -2,7 +2,8 @@ from coord._wire import rpc_pb2 as _rpc_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -62,7 +63,7 @@ class Message(_message.Message):
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
     snapshot: Mark
     context: bytes
-    def __init__(self, kind: _Optional[int] = ..., to: _Optional[int] = ..., sender: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., commit: _Optional[int] = ..., reject: bool = ..., hint: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., snapshot: _Optional[_Union[Mark, _Mapping]] = ..., context: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, kind: _Optional[int] = ..., to: _Optional[int] = ..., sender: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., commit: _Optional[int] = ..., reject: _Optional[bool] = ..., hint: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., snapshot: _Optional[_Union[Mark, _Mapping]] = ..., context: _Optional[bytes] = ...) -> None: ...
 
 class StateRequest(_message.Message):
     __slots__ = ("snapshot", "parts", "checksum")
@@ -112,13 +113,13 @@ class DiskFullRequest(_message.Message):
     __slots__ = ("suspended",)
     SUSPENDED_FIELD_NUMBER: _ClassVar[int]
     suspended: bool
-    def __init__(self, suspended: bool = ...) -> None: ...
+    def __init__(self, suspended: _Optional[bool] = ...) -> None: ...
 
 class DiskFullResponse(_message.Message):
     __slots__ = ("healthy",)
     HEALTHY_FIELD_NUMBER: _ClassVar[int]
     healthy: bool
-    def __init__(self, healthy: bool = ...) -> None: ...
+    def __init__(self, healthy: _Optional[bool] = ...) -> None: ...
 
 class MembersRequest(_message.Message):
     __slots__ = ()
@@ -172,7 +173,7 @@ class Newcomer(_message.Message):
     founders: _containers.RepeatedScalarFieldContainer[str]
     join: bool
     lost: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., digest: _Optional[bytes] = ..., min_revision: _Optional[int] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., alone: bool = ..., token: _Optional[str] = ..., founders: _Optional[_Iterable[str]] = ..., join: bool = ..., lost: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, member: _Optional[_Union[_rpc_pb2.Member, _Mapping]] = ..., digest: _Optional[bytes] = ..., min_revision: _Optional[int] = ..., founding: _Optional[_Union[Founding, _Mapping]] = ..., alone: _Optional[bool] = ..., token: _Optional[str] = ..., founders: _Optional[_Iterable[str]] = ..., join: _Optional[bool] = ..., lost: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HashRequest(_message.Message):
     __slots__ = ("revision", "index")

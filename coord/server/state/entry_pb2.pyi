@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -137,7 +138,7 @@ class V2Command(_message.Message):
     recursive: bool
     refresh: bool
     in_order: bool
-    def __init__(self, action: _Optional[str] = ..., time: _Optional[int] = ..., key: _Optional[str] = ..., value: _Optional[str] = ..., dir: bool = ..., expiration: _Optional[int] = ..., prev_value: _Optional[str] = ..., prev_index: _Optional[int] = ..., recursive: bool = ..., refresh: bool = ..., in_order: bool = ...) -> None: ...
+    def __init__(self, action: _Optional[str] = ..., time: _Optional[int] = ..., key: _Optional[str] = ..., value: _Optional[str] = ..., dir: _Optional[bool] = ..., expiration: _Optional[int] = ..., prev_value: _Optional[str] = ..., prev_index: _Optional[int] = ..., recursive: _Optional[bool] = ..., refresh: _Optional[bool] = ..., in_order: _Optional[bool] = ...) -> None: ...
 
 class V2Node(_message.Message):
     __slots__ = ("key", "value", "dir", "expiration", "modified_index", "created_index")
@@ -153,7 +154,7 @@ class V2Node(_message.Message):
     expiration: int
     modified_index: int
     created_index: int
-    def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ..., dir: bool = ..., expiration: _Optional[int] = ..., modified_index: _Optional[int] = ..., created_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ..., dir: _Optional[bool] = ..., expiration: _Optional[int] = ..., modified_index: _Optional[int] = ..., created_index: _Optional[int] = ...) -> None: ...
 
 class V2Event(_message.Message):
     __slots__ = ("action", "time", "node", "prev_node", "refresh")
@@ -167,4 +168,4 @@ class V2Event(_message.Message):
     node: V2Node
     prev_node: V2Node
     refresh: bool
-    def __init__(self, action: _Optional[str] = ..., time: _Optional[int] = ..., node: _Optional[_Union[V2Node, _Mapping]] = ..., prev_node: _Optional[_Union[V2Node, _Mapping]] = ..., refresh: bool = ...) -> None: ...
+    def __init__(self, action: _Optional[str] = ..., time: _Optional[int] = ..., node: _Optional[_Union[V2Node, _Mapping]] = ..., prev_node: _Optional[_Union[V2Node, _Mapping]] = ..., refresh: _Optional[bool] = ...) -> None: ...
