@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 
-from coord.errors import UsageError
 from coord.integrations._retry import AsyncServices, service_of
 
 try:
@@ -16,13 +15,16 @@ try:
 except ImportError as error:
     raise ImportError("coord.integrations.aiohttp needs aiohttp: pip install aiohttp") from error
 
+# An older release could send a request over a connection that was verified for another service, or repeat only a
+# part of a body.
+if [int(number) for number in re.findall(r"\d+", aiohttp.__version__)] < [3, 14, 4]:
+    raise ImportError("coord.integrations.aiohttp needs a newer aiohttp: pip install 'aiohttp>=3.14.4'")
+
 UNSENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 BROKEN = (aiohttp.ClientOSError, aiohttp.ClientConnectionResetError, aiohttp.ServerDisconnectedError)
 
 _REREADABLE = (bytes, aiohttp.BytesPayload, aiohttp.BytesIOPayload)
 """The bodies that are in memory. `Payload.consumed` is no guide: it is false for some streams that cannot be reread."""
-
-_AIOHTTP_VERSION = tuple(int(number) for number in re.findall(r"\d+", aiohttp.__version__))
 
 
 def middleware() -> aiohttp.ClientMiddlewareType:
@@ -32,19 +34,13 @@ def middleware() -> aiohttp.ClientMiddlewareType:
 
     It routes requests for ``*.coord.internal`` to service instances and leaves all others unchanged. In addition to
     aiohttp's errors, a request can raise `NoInstances`. The first request to a service can also raise the errors of
-    coord's client. HTTPS needs aiohttp 3.14.1 or newer, and raises `UsageError` otherwise.
+    coord's client.
     """
     services = AsyncServices()
 
     async def send(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         if not (service := service_of(request.url.host)):
             return await handler(request)
-
-        if request.is_ssl() and _AIOHTTP_VERSION < (3, 14, 1):
-            raise UsageError(
-                f"aiohttp {aiohttp.__version__} could send this request over a connection that was verified for another"
-                " service; HTTPS to a service needs a newer version: pip install 'aiohttp>=3.14.1'"
-            )
 
         attempts = await services.attempts(service)
         request.server_hostname = request.url.host  # the certificate names the service, not the address
@@ -76,6 +72,4 @@ def _may_be_repeated_in_part(request: aiohttp.ClientRequest) -> bool:
     """Return whether aiohttp's own retry could send a request without the part of its body that has been read."""
     if request.method in ("POST", "PATCH"):  # it never retries these
         return False
-    if isinstance(request.body, (aiohttp.BytesIOPayload, aiohttp.StringIOPayload)):
-        return _AIOHTTP_VERSION < (3, 14, 4)  # older versions continue from the buffer's current position
-    return not isinstance(request.body, _REREADABLE)
+    return not isinstance(request.body, (*_REREADABLE, aiohttp.StringIOPayload))

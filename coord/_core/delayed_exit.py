@@ -26,7 +26,6 @@ from typing import Any, Final, Protocol
 
 from coord._core.signals import exit_replacement, raise_exit
 from coord._core.waiting import shielded
-from coord._core.weak import live_keys
 
 _SETTLE_SECONDS: Final = 0.05
 """How long the end of a block waits after the exit. A `TaskGroup` repeats the exit's cancellation in that time."""
@@ -141,7 +140,7 @@ async def await_delayed_exit() -> None:
 
 def _begin() -> None:
     delayed = DelayedExit()
-    for participant in live_keys(participants):
+    for participant in list(participants):
         participant._prepare_for_exit(delayed)
 
     if not delayed._pending:  # the work has ended since the signal

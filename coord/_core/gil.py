@@ -9,6 +9,5 @@ from coord.errors import UsageError
 
 def require_gil() -> None:
     """Raise `UsageError` if the interpreter runs without the GIL."""
-    is_gil_enabled = getattr(sys, "_is_gil_enabled", None)  # new in Python 3.13
-    if is_gil_enabled is not None and not is_gil_enabled():
+    if not sys._is_gil_enabled():  # pyright: ignore[reportPrivateUsage]  # documented, despite its underscore
         raise UsageError("coord requires the GIL, which is disabled; set the environment variable PYTHON_GIL=1")

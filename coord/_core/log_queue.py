@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
 import threading
 import time
 from collections import Counter, deque
@@ -107,10 +106,9 @@ class LogQueue:
 
     def _start(self) -> None:
         """Log the pending messages in a new thread, or in this one if none can be started."""
-        if not sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
-            with suppress(RuntimeError):  # the interpreter is exiting, or the process has too many threads
-                threading.Thread(target=self._run, name="coord-log", daemon=True).start()
-                return
+        with suppress(RuntimeError):  # the interpreter is exiting, or the process has too many threads
+            threading.Thread(target=self._run, name="coord-log", daemon=True).start()
+            return
         self._run(inline=True)
 
     def _run(self, *, inline: bool = False) -> None:

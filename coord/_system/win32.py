@@ -109,11 +109,6 @@ def is_private(path: str) -> bool:
     return all(_expand_alias(trustee) in (_current_user(), *_PRIVILEGED) for trustee in trustees)
 
 
-def make_private_directory(path: str) -> None:
-    """Like ``os.mkdir(path, 0o700)``. Before Python 3.12.4, the mode is ignored on Windows."""
-    _check(_kernel32.CreateDirectoryW(path, byref(_private_attributes())), path)
-
-
 # --- Files
 
 _READ_WRITE = wintypes.DWORD(0xC0000000)

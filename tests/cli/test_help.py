@@ -1,4 +1,4 @@
-"""The help pages are the same with every supported version of click. `nox -s pythons` runs this with the oldest."""
+"""The help pages are the same with every supported version of click. `nox -s oldest` runs this with the oldest."""
 
 from __future__ import annotations
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 HANG_SECONDS: Final = 10.0
 
-STEPS: Final = ("opcode",) if sys.version_info < (3, 13) else ("opcode", "line")
-"""The trace events to count. Since Python 3.13 a function that also ran without a tracer reports lines only."""
+STEPS: Final = ("opcode", "line")
+"""The trace events to count. A function that also ran without a tracer reports lines only."""
 
 Work = Callable[[], object]
 
@@ -47,7 +47,6 @@ class Interrupt:
             raise self._errors[0]
 
     def _run(self, work: Work) -> None:
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 reports instructions only if this is set here
         sys.settrace(self._enter)  # for this thread only
         try:
             work()
@@ -82,7 +81,7 @@ def _file_and_prefix(wanted: ModuleType | type) -> tuple[str | None, str]:
 def everywhere(*modules: ModuleType | type) -> Iterator[Interrupt]:
     """Yield an interrupt for each instruction executed in these modules or classes, until one does not fire."""
     for number in itertools.count():
-        for _ in range(2):  # Python 3.13 reports a function's instructions only from its second call
+        for _ in range(2):  # Python may report a function's instructions only from its second call
             interrupt = Interrupt(number, modules)
             yield interrupt
             if interrupt.happened:

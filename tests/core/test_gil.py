@@ -18,6 +18,6 @@ from coord.server.run.embedded import EmbeddedServer
 )
 def test_the_error_names_the_remedy(create: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
     """Python is made to look like a free-threaded build. The error must name the variable that turns the GIL on."""
-    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False, raising=False)
+    monkeypatch.setattr(sys, "_is_gil_enabled", lambda: False)
     with pytest.raises(coord.CoordError, match="PYTHON_GIL=1"):
         create()

@@ -3,7 +3,6 @@
 `check_server` is the system check, which returns a list of warnings. `coord_client` makes a running server the default.
 """
 
-import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -84,7 +83,6 @@ def test_a_command_leads_the_election_of_its_name(coord_client, sigterm):
     assert Command().handle(day="monday") == "shop.remind monday"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations immediately")
 def test_a_command_may_import_its_annotations_only_for_type_checkers(coord_client, sigterm):
     class Command(LeaderCommand):
         def handle_leader(self, leader: Leadership, *args, **options):

@@ -24,7 +24,6 @@ import httpx
 import httpx2
 import pytest
 import requests
-from packaging.version import Version
 from requests.adapters import HTTPAdapter
 from urllib3.exceptions import UnrewindableBodyError
 
@@ -156,8 +155,6 @@ SCENARIOS = [
 ]
 """The failure of each instance, in the order in which they are tried."""
 
-AIOHTTP_REWINDS = Version(aiohttp.__version__) >= Version("3.14.4")
-
 
 @dataclass(frozen=True)
 class Upload:
@@ -220,7 +217,7 @@ class Upload:
             return "intact"
 
         # Every instance has failed, and only aiohttp starts over.
-        if self.library == "aiohttp" and (AIOHTTP_REWINDS or self.body not in ("BytesIO", "StringIO")):
+        if self.library == "aiohttp":
             return "intact"
         return "error"
 
@@ -259,5 +256,5 @@ async def test_the_received_bytes(library: str, body: str, method: str) -> None:
             await upload.stored(Failure.DISCONNECTS, plain=True)
     elif (library, method, alone) != ("aiohttp", "PUT", "error"):
         assert outcome(await upload.stored(Failure.DISCONNECTS, plain=True)) == alone
-    elif body == "file" and AIOHTTP_REWINDS:
+    elif body == "file":
         assert outcome(await upload.stored(Failure.DISCONNECTS, plain=True)) == "intact"

@@ -20,7 +20,6 @@ from coord._client.default_client.settings import (
 )
 from coord._core.misuse import async_context_manager
 from coord._core.shutdown import ExitStage, at_exit
-from coord._core.weak import live_keys
 
 connect = AsyncClient
 """Create a client: ``async with coord.aio.connect() as client``."""
@@ -70,7 +69,7 @@ def discard_ended_loops() -> None:
 
     Their leases are revoked, unless a guard or an opened registration is still in use.
     """
-    for loop in live_keys(loop_clients):
+    for loop in list(loop_clients):
         if loop.is_closed():
             for client in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
                 client._core.closed = True  # suppresses the unclosed-client warning
@@ -85,7 +84,7 @@ def _mark_closed_at_exit() -> None:
     This suppresses the warning about an unclosed client.
     """
     # The clients stay referenced: the garbage collector could finalize their sockets first, which also warns.
-    for loop in live_keys(loop_clients):
+    for loop in list(loop_clients):
         if loop.is_closed():
             for client in list(loop_clients.get(loop, {}).values()):
                 client._core.closed = True

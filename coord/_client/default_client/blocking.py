@@ -49,7 +49,6 @@ from coord._core.durations import Timeout, timeout_seconds
 from coord._core.misuse import context_manager
 from coord._core.model import DEFAULT
 from coord._core.shutdown import ExitStage, at_exit
-from coord._core.weak import live_keys
 from coord.errors import UsageError
 
 connect = Client
@@ -163,7 +162,7 @@ def _swap_default(client: Client | None, *, in_use: bool) -> tuple[Client | None
 
 def _move_loop_clients(*, old_key: object, new_key: object) -> None:
     """In every event loop's entry of `loop_clients`, store the client of `old_key` under `new_key` instead."""
-    for loop in live_keys(loop_clients):
+    for loop in list(loop_clients):
         clients = loop_clients.get(loop, {})
         if old_key in clients:
             clients[new_key] = clients.pop(old_key)
@@ -171,7 +170,7 @@ def _move_loop_clients(*, old_key: object, new_key: object) -> None:
 
 def clients_in_use() -> list[Any]:
     """Return the open default clients that were created from `configure` or the environment."""
-    clients = [loop_clients.get(loop, {}).get(None) for loop in live_keys(loop_clients) if not loop.is_closed()]
+    clients = [loop_clients.get(loop, {}).get(None) for loop in list(loop_clients) if not loop.is_closed()]
     if _in_use:
         clients.insert(0, _default)
     return [client for client in clients if client is not None and client._core.unclosed]

@@ -45,7 +45,6 @@ accepted."""
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
 
-_RECORDS: Final = Bucket.KEY  # in Python 3.11, looking up an enum member takes as long as three calls
 
 # A record's size is unknown until it is read, and large records may follow small ones.
 _FIRST_BATCH: Final = 4
@@ -125,7 +124,7 @@ class Store:
         sub = len(changes.keys)
         create, version, rev_key = self.index.put(key, main, sub)
         record = encode_record(key, create, main, version, value, lease)
-        self._backend.put(_RECORDS, rev_key, record)
+        self._backend.put(Bucket.KEY, rev_key, record)
 
         changes.keys.append(key)
         changes.records.append(record)
@@ -139,7 +138,7 @@ class Store:
         changes = self._changes
         tombstones = self.index.delete(keys, self.revision + 1, len(changes.keys))
         records = encode_tombstones(keys)
-        self._backend.put_many(_RECORDS, tombstones, records)
+        self._backend.put_many(Bucket.KEY, tombstones, records)
 
         changes.keys += keys
         changes.records += records
@@ -150,7 +149,7 @@ class Store:
         changes = self._changes
         tombstone = self.index.delete_key(key, self.revision + 1, len(changes.keys))
         record = encode_tombstone(key)
-        self._backend.put(_RECORDS, tombstone, record)
+        self._backend.put(Bucket.KEY, tombstone, record)
 
         changes.keys.append(key)
         changes.records.append(record)
@@ -197,7 +196,7 @@ class Store:
 
     def fetch(self, rev_key: bytes) -> bytes:
         """Return the record for a revision key from the index."""
-        record = self._backend.get(_RECORDS, rev_key)
+        record = self._backend.get(Bucket.KEY, rev_key)
         if record is None:
             raise InvariantBroken(f"a record in the index is missing from the backend (revision={rev_key.hex()})")
         return record
@@ -207,7 +206,7 @@ class Store:
         done = 0
         batch_size = _FIRST_BATCH
         while done < len(rev_keys):
-            records = self._backend.get_many(_RECORDS, rev_keys[done : done + batch_size])
+            records = self._backend.get_many(Bucket.KEY, rev_keys[done : done + batch_size])
             units = len(records) + sum(map(len, records)) // UNIT_BYTES
             yield units, records
             done += batch_size
@@ -235,7 +234,7 @@ class Store:
             start = revision_key(main, 0)
             end = revision_key(main + 1, 0)
             # The caller may pause between records, and the bucket must not change during a scan.
-            while pairs := list(islice(self._backend.scan(_RECORDS, start, end), SLICE)):
+            while pairs := list(islice(self._backend.scan(Bucket.KEY, start, end), SLICE)):
                 for rev_key, record in pairs:
                     if record:  # an empty record only bumps the revision
                         yield rev_key, record, is_tombstone(rev_key)
@@ -247,13 +246,13 @@ class Store:
         get = self._backend.get
         for sub in count():
             rev_key = revision_key(main, sub)
-            put = get(_RECORDS, rev_key)
+            put = get(Bucket.KEY, rev_key)
             if put:
                 yield rev_key, put, False
                 continue
 
             rev_key += TOMBSTONE
-            tombstone = get(_RECORDS, rev_key)
+            tombstone = get(Bucket.KEY, rev_key)
             if not tombstone:
                 return
             yield rev_key, tombstone, True
@@ -309,7 +308,7 @@ class Store:
         pending_deletes = self._pending_deletes
         delete = self._backend.delete
         for _ in range(min(limit, len(pending_deletes))):
-            delete(_RECORDS, pending_deletes.popleft())
+            delete(Bucket.KEY, pending_deletes.popleft())
         return len(pending_deletes)
 
     def finish_compaction(self, revision: int) -> None:
@@ -335,7 +334,7 @@ class Store:
         index = KeyIndex()
         newest = INITIAL_REVISION
         leases: dict[bytes, int] = {}
-        for rev_key, record in self._backend.scan(_RECORDS):
+        for rev_key, record in self._backend.scan(Bucket.KEY):
             newest = main_revision(rev_key)
             if not record:  # only bumps the revision (etcdutl snapshot restore --bump-revision)
                 continue

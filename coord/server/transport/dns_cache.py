@@ -106,8 +106,8 @@ async def has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> 
     checks = [asyncio.create_task(resolves_to_address(host)) for host in {*exact, *cached}]
     checks.append(asyncio.create_task(has_reverse_record()))
     try:
-        for check in asyncio.as_completed(checks):
-            if await check:
+        for finished in asyncio.as_completed(checks):
+            if await finished:
                 return True
         return False
     finally:

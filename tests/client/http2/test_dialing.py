@@ -157,7 +157,7 @@ def test_a_slow_lookup_is_shared(names: FakeResolver, monkeypatch: pytest.Monkey
 
 
 def test_a_lookup_without_a_thread(names: FakeResolver, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.12 cannot start threads once its exit handlers are running."""
+    """Python cannot start threads once its exit handlers are running."""
     names.found["host.test"] = ["127.0.0.1"]
 
     def start(_self: threading.Thread) -> None:

@@ -6,6 +6,7 @@ versions that are too low.
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,7 @@ def test_examples_run_with_the_oldest_versions(page: str, wheel: Path, tmp_path:
     `check_programs` then runs the page's Python examples, and asserts that they print what the page says.
     """
     python = tmp_path / "venv/bin/python"
-    uv("venv", "--python", "3.11", tmp_path / "venv")  # the oldest versions have no wheels for newer Pythons
+    uv("venv", "--python", sys.executable, tmp_path / "venv")
     uv(
         "pip",
         "install",

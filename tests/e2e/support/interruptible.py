@@ -1,7 +1,7 @@
 """Waits for a child program that the test signals as soon as it has printed a line.
 
 Python runs a signal's handler between instructions, so a signal that arrives just before a blocking call is not
-handled until that call returns. From Python 3.14, this includes the whole of a preceding ``print(..., flush=True)``.
+handled until that call returns. This includes the whole of a preceding ``print(..., flush=True)``.
 These functions therefore block only briefly at a time.
 """
 

@@ -1,9 +1,8 @@
-"""From Python 3.14, an annotation may name a class that is defined later, or is imported only for type checkers.
+"""An annotation may name a class that is defined later, or is imported only for type checkers.
 
 This module must not import `annotations` from `__future__`, which would turn them all into strings.
 """
 
-import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -13,8 +12,6 @@ import coord
 
 if TYPE_CHECKING:
     from decimal import Decimal
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations immediately")
 
 
 def pass_to_every_recipe(client: Any, charge: Callable[..., Any], total: Callable[..., Any]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator
 
 import pytest
@@ -16,10 +15,7 @@ pytestmark = pytest.mark.asyncio_timeout(PATIENCE)
 
 @pytest.fixture
 async def client() -> AsyncIterator[coord.aio.Client]:
-    if sys.version_info >= (3, 12):
-        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
-    else:
-        pytest.skip("eager tasks need Python 3.12")
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
 
     async with coord.aio.connect("memory://") as client:
         yield client

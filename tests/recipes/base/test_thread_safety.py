@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import ModuleType
@@ -21,7 +20,6 @@ from typing import Any
 import pytest
 
 import coord
-from coord._core import weak
 from coord._core.model import LeaseState
 from coord.errors import ClosedError
 from coord.recipes import cache
@@ -220,18 +218,3 @@ def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> 
 
         for _ in at_each_switch(other, (views, cache), work, settings.close):
             pass
-
-
-def test_a_weak_table_may_grow_while_its_keys_are_listed(other: ThreadPoolExecutor) -> None:
-    """Another thread adds a key at each point of `live_keys`. Plain iteration would raise "dictionary changed size
-    during iteration".
-    """
-    first = threading.Event()
-    added = threading.Event()
-    table = weakref.WeakKeyDictionary({first: 0})
-
-    def work() -> None:
-        assert first in weak.live_keys(table)
-
-    for _ in at_each_switch(other, (weak, weakref), work, lambda: table.setdefault(added, 0)):
-        table.pop(added, None)

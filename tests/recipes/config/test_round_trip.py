@@ -7,8 +7,6 @@ with the single field `value`. With `dict` as the model, only the defaults give 
 
 import dataclasses
 import os
-import sys
-import typing
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import PurePosixPath
@@ -203,17 +201,6 @@ def test_text_is_parsed_as_the_type_of_the_default(
         with reader:
             # Unlike `==`, `repr` distinguishes False from 0, and 2 from 2.0.
             assert repr(reader.current) == repr({"value": value})
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="pydantic accepts typing.TypedDict")
-def test_the_error_for_a_typed_dict_says_what_to_import() -> None:
-    """Before Python 3.12, pydantic supports only the `TypedDict` of `typing_extensions`."""
-
-    class Model(typing.TypedDict):
-        level: int
-
-    with pytest.raises(UsageError, match=r"use `typing_extensions\.TypedDict`"):
-        config(Client(Sandbox(), number=1), Model)
 
 
 def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:

@@ -27,8 +27,6 @@ from tests.support.waiting import PATIENCE
 pytestmark = [
     pytest.mark.socket_table,
     pytest.mark.parametrize("prefer_uvloop", [False, True], ids=["asyncio", "uvloop"]),
-    # On Python 3.14, uvloop 0.22 causes this warning in `asyncio.to_thread()`.
-    pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction' is deprecated:DeprecationWarning"),
 ]
 
 
@@ -80,8 +78,7 @@ def test_closing_the_tunnel_closes_no_descriptor_twice(
 ) -> None:
     """The tunnel is closed some iterations of the loop after a connection has arrived.
 
-    uvloop before 0.23 can leave a closed descriptor in its socket object, which closes that number again when it is
-    collected. On Python 3.11, the nox session `pythons` runs this test with such a version.
+    A closed descriptor that stayed in a socket object would be closed again when that object is collected.
     """
 
     async def close_while_accepting() -> Any:
