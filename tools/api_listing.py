@@ -1,7 +1,7 @@
 """Rewrites `tests/style/api.txt`, which lists every public name with its signature and defaults.
 
 A test compares the code with that file, so the API changes only when you run ``python -m tools.api_listing`` and commit
-the result. The modules are parsed, not imported: the listing does not depend on Python's version or on any framework.
+the result. The modules are parsed, not imported: the listing does not depend on any framework.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tools.generate.source import ROOT, Source, source
 
 LISTING: Final = ROOT / "tests/style/api.txt"
 
-Definition = tuple[Source, ast.stmt]
+type Definition = tuple[Source, ast.stmt]
 
 _INTERNAL_SPECIAL_NAMES: Final = ("__attrs__", "__del__", "__init_subclass__", "__post_init__", "__repr__", "__slots__")
 

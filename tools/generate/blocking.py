@@ -65,11 +65,6 @@ def is_async(name: str) -> bool:
     return re.match(r"_*(Async[A-Z]|async_)", name) is not None
 
 
-def names_async(node: ast.AST) -> bool:
-    """Return whether the node refers to an asyncio class."""
-    return any(isinstance(child, ast.Name) and is_async(child.id) for child in ast.walk(node))
-
-
 def plain_name(name: str) -> str:
     """Return the blocking name, such as `Lock` for `AsyncLock`."""
     return RENAMED.get(name) or re.sub(r"^(_*)(?:Async(?=[A-Z])|async_)", r"\1", name)
@@ -85,14 +80,8 @@ def handwritten(module: Source, name: str) -> str | None:
 
 
 def to_generate(module: Source) -> list[ast.stmt]:
-    """Find the asyncio definitions without a handwritten counterpart, and the type variables that refer to them."""
-    nodes = []
-    for name, node in module.defined.items():
-        lacks_counterpart = is_async(name) and handwritten(module, name) is None
-        is_type_variable = isinstance(node, ast.Assign) and "TypeVar" in ast.unparse(node.value)
-        if lacks_counterpart or (is_type_variable and names_async(node)):
-            nodes.append(node)
-    return nodes
+    """Find the asyncio definitions without a handwritten counterpart."""
+    return [node for name, node in module.defined.items() if is_async(name) and handwritten(module, name) is None]
 
 
 def blocking_module(name: str) -> str:

@@ -27,7 +27,7 @@ SUMMARIES: Final = {
     "coord.types": "The types of arguments and results that `coord`, `coord.aio` and `coord.ops` do not export.",
 }
 
-Origins = dict[str, tuple[str, str]]
+type Origins = dict[str, tuple[str, str]]
 """Maps each name of a public module to its source module and its name there."""
 
 

@@ -57,6 +57,8 @@ def defines(node: ast.stmt) -> list[str]:
     """Return the names that a module-level statement defines."""
     if isinstance(node, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
         return [node.name]
+    if isinstance(node, ast.TypeAlias):
+        return [node.name.id]
     if isinstance(node, ast.If):
         return [name for statement in (*node.body, *node.orelse) for name in defines(statement)]
     if isinstance(node, ast.Assign):
@@ -64,6 +66,11 @@ def defines(node: ast.stmt) -> list[str]:
     if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
         return [node.target.id]
     return []
+
+
+def type_parameters(node: ast.stmt | None) -> list[str]:
+    """Return the names of a definition's type parameters, such as ``K`` and ``V`` for ``class Table[K, V]``."""
+    return [parameter.name for parameter in getattr(node, "type_params", ())]
 
 
 def names_in(nodes: Iterable[ast.expr]) -> list[str]:
