@@ -19,7 +19,7 @@ TTL = 10
 ADDRESS = "127.0.0.1:1"
 """The address of the instance that comes and goes."""
 
-Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 
 def serve(pipe: Connection, kind: type[Application], endpoint: str) -> None:
@@ -175,4 +175,4 @@ class KazooApplication:
         self._resigning.set()
 
 
-Application = CoordApplication | KazooApplication
+type Application = CoordApplication | KazooApplication

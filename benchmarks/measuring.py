@@ -31,7 +31,7 @@ class Figure(NamedTuple):
     higher_is_better: bool = False
 
 
-Sample = Mapping[Figure, float]
+type Sample = Mapping[Figure, float]
 
 
 class Stalled(Exception):

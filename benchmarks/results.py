@@ -36,7 +36,7 @@ class Suite(TypedDict):
     figures: dict[str, Series]
 
 
-Results = dict[str, Suite]
+type Results = dict[str, Suite]
 
 
 def load() -> Results:

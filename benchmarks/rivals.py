@@ -22,7 +22,7 @@ TTL = 10
 POLL_SECONDS = 0.1  # redis-py's default
 MODULES = ["coord.recipes._blocking.locks.lock", "redis", "kazoo.client", "filelock"]
 
-Lock = Callable[[], AbstractContextManager[object]]
+type Lock = Callable[[], AbstractContextManager[object]]
 """Returns a context manager that holds the lock."""
 
 

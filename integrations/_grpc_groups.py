@@ -11,7 +11,7 @@ import random
 from collections.abc import Collection
 from typing import Final
 
-Group = frozenset[tuple[str, int]]
+type Group = frozenset[tuple[str, int]]
 """IP addresses with their ports."""
 
 USUAL_SIZE: Final = 10

@@ -6,11 +6,11 @@ A list of all takes would grow with the rate. The takes of each twentieth of a p
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 SLOTS: Final = 20
 
-Window: TypeAlias = tuple[tuple[int, int], ...]
+type Window = tuple[tuple[int, int], ...]
 """For each slot, oldest first: the time of its last take in Unix microseconds, and the number of tokens taken."""
 
 

@@ -28,7 +28,7 @@ ENQUEUED_JOBS = {queues.ENQUEUE_ALONE: 400, queues.ENQUEUE_TOGETHER: queues.JOBS
 
 ROUNDS = 3
 
-Subjects = dict[str, Callable[[], Sample]]
+type Subjects = dict[str, Callable[[], Sample]]
 
 
 class Servers(NamedTuple):

@@ -62,7 +62,7 @@ class Trial:
         self.cost = 1000 * (self.cpu_seconds() - before) / operations
 
 
-Workload = Callable[[Trial, int], Awaitable[None]]
+type Workload = Callable[[Trial, int], Awaitable[None]]
 
 
 async def hand_over(trial: Trial, n: int, *, permits: int) -> None:

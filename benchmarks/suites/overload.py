@@ -25,7 +25,7 @@ HOLD_SECONDS = 0.2
 WARM_UP_SECONDS = 0.5
 SECONDS = 5.0
 
-Call = Callable[[], Coroutine[None, None, None]]
+type Call = Callable[[], Coroutine[None, None, None]]
 
 
 class Workload(NamedTuple):

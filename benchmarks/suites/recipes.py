@@ -36,7 +36,7 @@ UPDATE jobs SET taken = true WHERE id = (SELECT id FROM jobs WHERE NOT taken ORD
 RETURNING id
 """
 
-Database = psycopg.Connection[Any]
+type Database = psycopg.Connection[Any]
 
 
 class Workload(NamedTuple):

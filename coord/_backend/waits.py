@@ -6,7 +6,7 @@ import itertools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from coord._backend.inbox import Inbox
 from coord._backend.keeper import Keeper
@@ -22,7 +22,6 @@ from coord.errors import (
 )
 
 logger = SafeLogger("coord.background")
-T = TypeVar("T")
 
 CLEANUP_SECONDS: Final = 1.0
 """How long a caller spends on its own cleanup before the keeper takes over."""
@@ -131,7 +130,7 @@ class Waits(ABC):
             await self.sleep(until=min(until, self.now() + SHORTAGE_PAUSE_SECONDS), session=session)
 
     @abstractmethod
-    async def _wait(
+    async def _wait[T](
         self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
     ) -> T | None:
         """Wait until `attempt` returns a value. Return None if `until` passes first.

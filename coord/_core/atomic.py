@@ -2,9 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 class AtomicFlag:
@@ -30,7 +27,7 @@ class AtomicFlag:
             return False
 
 
-class AtomicSlot(Generic[T]):
+class AtomicSlot[T]:
     """A place for one value, which the first caller fills: a compare-and-set.
 
     Each operation is a single step under the GIL, because it is one call of a dict's method. They are bound directly,

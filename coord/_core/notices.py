@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from coord._core import fork
 
-Work = Callable[[], object]
+type Work = Callable[[], object]
 
 
 class _Batch(NamedTuple):

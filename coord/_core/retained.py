@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 from coord._core.waiting import Listen
 
-T = TypeVar("T")
 
-
-class Retained(Generic[T]):
+class Retained[T]:
     """Objects that stay alive, along with the clients they refer to, until the object or its client is closed."""
 
     def __init__(self) -> None:

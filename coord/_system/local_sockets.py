@@ -19,7 +19,7 @@ from typing import Any
 
 from coord._system import files, sockets
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 NATIVE = sys.platform != "win32"
 """Whether these are real Unix sockets, which other libraries can use too."""

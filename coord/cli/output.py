@@ -12,14 +12,12 @@ import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
-
-T = TypeVar("T")
 
 MAX_CELL = 120
 _MAX_TIMESTAMP = 2**33  # in the year 2242
@@ -114,7 +112,7 @@ def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
         verbatim(text)
 
 
-def progress(items: Iterable[T], label: str, total: int) -> Iterable[T]:
+def progress[T](items: Iterable[T], label: str, total: int) -> Iterable[T]:
     """Iterate over `items` with a progress bar on standard error, if that is a terminal."""
     if not sys.stderr.isatty():
         return items

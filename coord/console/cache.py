@@ -6,9 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 PATIENCE: Final = 0.25
 """Seconds that a page waits for a read before it uses the previous result."""
@@ -42,7 +40,7 @@ class ReadCache:
         self._entries: dict[Hashable, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def get(self, name: Hashable, read: Callable[[], Awaitable[T]], version: Hashable = None) -> T | None:
+    async def get[T](self, name: Hashable, read: Callable[[], Awaitable[T]], version: Hashable = None) -> T | None:
         """Return the latest result of `read`, or None if there is none yet. Wait at most `PATIENCE` for a new one.
 
         The read is repeated when `version` changes, the result is ten seconds old, or the read has failed. After a slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-KeyRange = tuple[bytes, bytes]
+type KeyRange = tuple[bytes, bytes]
 """A start key and a range end, as in etcd: an empty end means a single key, and a zero byte means no upper bound."""
 
 EVERYTHING: Final = (b"\0", b"\0")

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from coord import KeyValue, aio
@@ -16,9 +16,6 @@ from coord.console.key_ranges import KeyRange
 from coord.console.listing import skipping_queues
 from coord.errors import PermissionDenied
 from coord.types import EventKind, LockGraph, LockState, LockWait, WatchEvent
-
-N = TypeVar("N")
-T = TypeVar("T")
 
 _TICKET: Final = re.compile(rb"[0-9a-f]{1,16}-[0-9a-f]+")
 _CONCURRENCY: Final = 100
@@ -127,7 +124,7 @@ def _may_contend(key: bytes, lease: int) -> bool:
     return tail.startswith(b"%x" % lease) or _TICKET.fullmatch(tail) is not None
 
 
-async def _read_all(names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:
+async def _read_all[N, T](names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:
     """Call `read` for each name, with a limited number of calls at a time."""
     results: list[T] = []
     for start in range(0, len(names), _CONCURRENCY):

@@ -6,7 +6,7 @@ import getpass
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from coord import aio
 from coord.console.account import Account
@@ -16,8 +16,6 @@ from coord.console.formatting import encode_params
 from coord.console.masking import Values
 from coord.errors import UsageError
 
-T = TypeVar("T")
-
 PAGE_SIZE: Final = 50
 _MAX_URL: Final = 16_000
 
@@ -25,7 +23,7 @@ audit_log: Final = logging.getLogger("coord.console.audit")
 
 
 @dataclass(frozen=True, slots=True)
-class Paginated(Generic[T]):
+class Paginated[T]:
     """One page of a list. `offset` is the index of its first item, and `param` the URL parameter that selects it."""
 
     items: Sequence[T]
@@ -102,7 +100,7 @@ class PageRequest:
         term = self.text("q").strip().lower()
         return not term or any(term in text.lower() for text in texts)
 
-    def paginate(self, items: Sequence[T], param: str = "offset", size: int = PAGE_SIZE) -> Paginated[T]:
+    def paginate[T](self, items: Sequence[T], param: str = "offset", size: int = PAGE_SIZE) -> Paginated[T]:
         """Return the requested page of a list, or the last page if the list has become shorter."""
         last_page_offset = (len(items) - 1) // size * size
         offset = max(0, min(self.number(param), last_page_offset))
@@ -176,5 +174,5 @@ class Action:
     apply: Callable[[PageRequest], Awaitable[str]] | None = None
 
 
-View = Callable[[PageRequest], Awaitable[dict[str, Any]]]
+type View = Callable[[PageRequest], Awaitable[dict[str, Any]]]
 """Returns the variables of a template."""

@@ -7,10 +7,7 @@ import json
 from collections.abc import Callable
 from copy import deepcopy
 from datetime import UTC, datetime
-from typing import Any, Final, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any, Final
 
 PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """Exceptions that parsing a stored value can raise.
@@ -46,7 +43,7 @@ def with_utc_times(value: object) -> object:
         return value
 
 
-def none_if_invalid(parse: Callable[P, T]) -> Callable[P, T | None]:
+def none_if_invalid[**P, T](parse: Callable[P, T]) -> Callable[P, T | None]:
     """Decorate a parser so that it returns None instead of raising one of `PARSE_ERRORS`."""
 
     @functools.wraps(parse)

@@ -51,16 +51,14 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.scheduling.unique import Unique, UniqueGuard
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
-    from coord.recipes.config.config import T
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.queue.gate import QueueGate
-    from coord.recipes.queue.job import ItemT
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import RegisterOptions
-    from coord.recipes.stm import Isolation, Result
+    from coord.recipes.stm import Isolation
 
 
 class Recipes(Checked):
@@ -426,7 +424,7 @@ class Recipes(Checked):
 
         return Monitor(self, party)
 
-    def config(
+    def config[T = dict[str, Any]](
         self: RecipeClient,
         prefix: str | bytes,
         model: type[T] | None = None,
@@ -475,7 +473,7 @@ class Recipes(Checked):
 
         return KeyCache(self, key, prefix=prefix, timeout=timeout)
 
-    def stm(
+    def stm[Result](
         self: RecipeClient,
         fn: Callable[[Transaction], Result],
         *,
@@ -520,7 +518,7 @@ class Recipes(Checked):
 
         return RateLimit(self, name, rate, per=per, burst=burst)
 
-    def queue(
+    def queue[ItemT = Any](
         self: RecipeClient,
         name: str,
         *,

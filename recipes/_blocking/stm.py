@@ -16,7 +16,7 @@ from coord._core.process_local import ProcessLocal
 from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.recipe import RecipeClient, client_deadline
-from coord.recipes.stm import Attempt, Isolation, Result, TransactionRunner, _random, isolation_level
+from coord.recipes.stm import Attempt, Isolation, TransactionRunner, _random, isolation_level
 
 
 class Transaction(Checked, ProcessLocal):
@@ -54,7 +54,7 @@ class Transaction(Checked, ProcessLocal):
         self._attempt.write(ops.delete(key))
 
 
-def stm(
+def stm[Result](
     client: RecipeClient,
     fn: Callable[[Transaction], Result],
     *,

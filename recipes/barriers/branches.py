@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 
-Branches = dict[bytes, tuple[Put, ...]]
+type Branches = dict[bytes, tuple[Put, ...]]
 """The writes to make for each value that the key may have."""
 
 

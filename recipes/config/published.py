@@ -12,7 +12,7 @@ from coord._core.model import KeyValue
 from coord.recipes._base.records import none_if_invalid
 from coord.recipes.config.json_schema import entry_digest
 
-Published = Sequence[tuple[Any, Sequence[str]]]
+type Published = Sequence[tuple[Any, Sequence[str]]]
 """Each schema, or None if it is missing, with the names of the processes that use it."""
 
 

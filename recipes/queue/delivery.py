@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from coord._core.durations import Duration
 from coord._core.misuse import Checked, CheckedCoroutine, refuses_with
 from coord._core.process_local import ProcessLocal
 from coord._core.validation import missing_attribute
-
-J = TypeVar("J")
-A = TypeVar("A", bound=AbstractAsyncContextManager[Any])
 
 _REPLACEMENTS: Final = {
     "get": "use `{with_} queue.take() as job:` and read `job.item`",
@@ -37,7 +34,7 @@ class _Replacements:
 
 
 @refuses_with("use `with queue.take() as job:`")
-class Delivery(_Replacements, Generic[J]):
+class Delivery[J](_Replacements):
     """Base class of the blocking queue."""
 
     _syntax = {"with_": "with", "await_": ""}
@@ -58,7 +55,7 @@ class Delivery(_Replacements, Generic[J]):
 
 
 @refuses_with("use `async with queue.take() as job:`")
-class AsyncDelivery(_Replacements, Generic[A]):
+class AsyncDelivery[A: AbstractAsyncContextManager[Any]](_Replacements):
     """Base class of the asyncio queue."""
 
     _syntax = {"with_": "async with", "await_": "await "}
@@ -78,7 +75,7 @@ class AsyncDelivery(_Replacements, Generic[A]):
         return PendingJob(self._take(timeout))
 
 
-class PendingJob(CheckedCoroutine[A], Checked, ProcessLocal):
+class PendingJob[A: AbstractAsyncContextManager[Any]](CheckedCoroutine[A], Checked, ProcessLocal):
     """The result of `take` in asyncio: a coroutine that can also be used in ``async with``."""
 
     _job: A

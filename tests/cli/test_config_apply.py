@@ -17,7 +17,7 @@ import coord
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import until
 
-Apply = Callable[..., CliResult]
+type Apply = Callable[..., CliResult]
 
 
 class Settings(BaseModel):

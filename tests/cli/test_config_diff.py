@@ -18,7 +18,7 @@ from coord import ops
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import PATIENCE, until
 
-Command = Callable[..., CliResult]
+type Command = Callable[..., CliResult]
 
 
 class Database(BaseModel):

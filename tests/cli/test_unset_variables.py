@@ -19,7 +19,7 @@ from coord.cli.options import Options
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import PATIENCE
 
-Run = Callable[[str], CliResult]
+type Run = Callable[[str], CliResult]
 
 
 @pytest.fixture

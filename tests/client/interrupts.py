@@ -18,7 +18,7 @@ HANG_SECONDS: Final = 10.0
 STEPS: Final = ("opcode", "line")
 """The trace events to count. A function that also ran without a tracer reports lines only."""
 
-Work = Callable[[], object]
+type Work = Callable[[], object]
 
 
 class Interrupt:

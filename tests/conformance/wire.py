@@ -30,8 +30,8 @@ _CHANNEL_OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
 
-KeyValues = list[tuple[bytes, bytes]]
-Metadata = tuple[tuple[str, str], ...]
+type KeyValues = list[tuple[bytes, bytes]]
+type Metadata = tuple[tuple[str, str], ...]
 
 
 def pairs(kvs: Iterable[KeyValue]) -> KeyValues:

@@ -20,8 +20,8 @@ from coord.types import AsyncBackground
 from tests.recipes.event_loop import turns
 from tests.support.waiting import PATIENCE
 
-Work = Callable[[coord.aio.Guard], Awaitable[None]]
-Run = Callable[[coord.aio.Client, Work], Coroutine[Any, Any, None]]
+type Work = Callable[[coord.aio.Guard], Awaitable[None]]
+type Run = Callable[[coord.aio.Client, Work], Coroutine[Any, Any, None]]
 
 
 async def lead(client: coord.aio.Client, work: Work) -> None:

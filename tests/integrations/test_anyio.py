@@ -11,7 +11,7 @@ import coord
 from coord.testing.server import FaultyServer
 from tests.support.waiting import PATIENCE
 
-Work = Callable[[coord.aio.Guard], Awaitable[None]]
+type Work = Callable[[coord.aio.Guard], Awaitable[None]]
 
 
 async def in_a_lock(client: coord.aio.Client, work: Work) -> None:

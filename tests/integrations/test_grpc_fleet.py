@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow  # they start many servers
 
 FIND = "/shop/Find"
 
-Call = Callable[[], str]
+type Call = Callable[[], str]
 
 
 class Fleet:

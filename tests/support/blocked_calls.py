@@ -205,7 +205,7 @@ def job(client: Any, other: Any) -> Blocked:
     return Blocked(call=partial(waiter.wait, job_id, timeout=TIMEOUT), release=lambda: reports.take().ack())
 
 
-Prepare = Callable[[Any, Any], Blocked]
+type Prepare = Callable[[Any, Any], Blocked]
 
 CONTENDERS: tuple[Prepare, ...] = (lock, reader, election, once, semaphore)
 PARTIES: tuple[Prepare, ...] = (

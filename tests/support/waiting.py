@@ -5,15 +5,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coord.errors import CallTimeout, CoordError, Unavailable
 
 PATIENCE: Final = 20.0
 
 _POLL_SECONDS: Final = 0.02
-
-T = TypeVar("T")
 
 
 def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) -> Any:
@@ -25,7 +23,7 @@ def until(condition: Callable[[], Any], what: str, seconds: float = PATIENCE) ->
     return value
 
 
-def retry_until_accepted(
+def retry_until_accepted[T](
     work: Callable[[], T],
     what: str = "it is done",
     *,
@@ -44,7 +42,7 @@ def retry_until_accepted(
         threading.Event().wait(_POLL_SECONDS)
 
 
-def retry_until_response(work: Callable[[], T]) -> T:
+def retry_until_response[T](work: Callable[[], T]) -> T:
     """Retry a call whose timeout is shorter than an election until it gets a response, then return or raise that."""
     return retry_until_accepted(work, "an answer", refusals=(CallTimeout, Unavailable), seconds=PATIENCE)
 

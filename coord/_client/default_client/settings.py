@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from coord._client.server_address import endpoints_from_environment, namespace_from_environment, same_server
 from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
-
-C = TypeVar("C")
 
 configured: Final[dict[str, Any]] = {}
 """The arguments passed to `coord.configure`, used to create default clients. Empty if it was never called."""
@@ -28,7 +26,7 @@ temporary_servers: Final[list[str]] = []
 """The URLs of the `temporary_server` blocks that are running."""
 
 
-class DefaultOverride(Checked, Generic[C]):
+class DefaultOverride[C](Checked):
     """The result of `use_as_default`: makes a client the default until the ``with`` block ends.
 
     Without a ``with`` block, the client remains the default. This rules out a generator, which would be closed as soon

@@ -12,7 +12,7 @@ import struct
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 from urllib.parse import unquote
 
 from coord._wire import error_mapping, frames, statuses
@@ -190,10 +190,7 @@ class StreamCall(UnaryCall):
         return bool(self.messages)
 
 
-C = TypeVar("C", bound=UnaryCall)
-
-
-class Exchange(Generic[C]):
+class Exchange[C: UnaryCall]:
     """The client side of one connection. Every public method returns the bytes to send next, which may be empty.
 
     Attributes:

@@ -13,7 +13,7 @@ from coord.errors import CoordError, PermissionDenied
 from coord.recipes.config.keys import schema_key, schemas_of
 from coord.recipes.config.lasting_schemas import LAST
 
-Withheld = Literal["secret", "hidden"]
+type Withheld = Literal["secret", "hidden"]
 """Why a value is not printed: a process has declared it secret, or it could be secret."""
 
 

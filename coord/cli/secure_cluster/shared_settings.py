@@ -16,7 +16,7 @@ _NEVER_COPIED: Final = re.compile(
 _OWN_FILES: Final = ("tls.crt", "tls.key")
 _TOKEN_KEY: Final = re.compile(r",(?:priv|pub)-key=([^,]+)")
 
-Key = tuple[str, ...]
+type Key = tuple[str, ...]
 """The name of a setting, preceded by its section if it has one."""
 
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coord import aio
 from coord.console.charts import Sample
@@ -16,8 +16,6 @@ from coord.console.formatting import plural
 from coord.console.page import Action, PageRequest, Prompt
 from coord.errors import UsageError
 from coord.types import JobInfo, JobPage, QueueDepth
-
-T = TypeVar("T")
 
 
 async def queues(page: PageRequest) -> dict[str, Any]:
@@ -35,7 +33,7 @@ async def queues(page: PageRequest) -> dict[str, Any]:
     return {"queues": names, "jobs": jobs, "states": states, "statuses": statuses}
 
 
-async def _read_each(names: Sequence[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T | None]:
+async def _read_each[T](names: Sequence[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T | None]:
     """Read all names concurrently. The result of an invalid one is None."""
 
     async def attempt(name: str) -> T | None:

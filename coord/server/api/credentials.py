@@ -16,7 +16,7 @@ import time
 from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from coord._wire.statuses import INVALID_ARGUMENT, PASSWORD_TOO_LONG, UNKNOWN, Refused, Status
@@ -26,7 +26,6 @@ from coord.server.runtime.logs import logger
 
 _log = logger(__name__)
 
-T = TypeVar("T")
 
 PASSWORD_BYTES_MAX: Final = 72
 """bcrypt ignores any bytes beyond this length."""
@@ -131,7 +130,7 @@ class Passwords:
     def _is_known(self, hashed: bytes, fast: bytes) -> bool:
         return hmac.compare_digest(self._known.get(hashed, b""), fast)
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 

@@ -14,7 +14,7 @@ from coord.server.config.security import Security, TlsLimits
 from coord.server.config.server_config import ServerConfig
 from coord.server.config.urls import split_list
 
-Value = str | bool | int | float | tuple[str, ...]
+type Value = str | bool | int | float | tuple[str, ...]
 
 TRUE = frozenset(("1", "t", "T", "true", "TRUE", "True"))
 FALSE = frozenset(("0", "f", "F", "false", "FALSE", "False"))

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import count, islice
-from typing import Final, TypeAlias
+from typing import Final
 
 from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Refused
@@ -50,7 +50,7 @@ FINISHED_COMPACTION: Final = b"finishedCompactRev"
 _FIRST_BATCH: Final = 4
 _LARGEST_BATCH: Final = 32
 
-Change: TypeAlias = tuple[bytes, bytes, bool]
+type Change = tuple[bytes, bytes, bool]
 """A change within a revision: the key, the stored record and whether it is a deletion. Its list index is its sub
 revision."""
 
@@ -72,7 +72,7 @@ class Changes:
         return zip(self.keys, self.records, self.deleted, strict=True)
 
 
-Listener = Callable[[int, Changes], None]
+type Listener = Callable[[int, Changes], None]
 
 
 class _Pin:

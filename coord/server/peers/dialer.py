@@ -15,7 +15,7 @@ from coord.server.transport.certificates import Certificates
 _log = logger(__name__)
 
 
-Metadata = Sequence[tuple[str, str | bytes]]
+type Metadata = Sequence[tuple[str, str | bytes]]
 
 _OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.use_local_subchannel_pool", 1),

@@ -16,7 +16,7 @@ import socket
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
 from itertools import cycle
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from coord._wire import methods, rpc_pb2
@@ -40,8 +40,7 @@ SIZE: Final = "_config/size"
 
 _RETRY_SECONDS: Final = 1.0
 
-T = TypeVar("T")
-PeerUrls = tuple[str, ...]
+type PeerUrls = tuple[str, ...]
 
 
 class DiscoveryError(CoordError):
@@ -107,7 +106,7 @@ async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = No
     return await keep_trying(lambda: _founders_in_service(service, entry))
 
 
-async def keep_trying(step: Callable[[], Awaitable[T]]) -> T:
+async def keep_trying[T](step: Callable[[], Awaitable[T]]) -> T:
     """Retry a step while it raises `NotYet`. There is no timeout, because other machines may start much later."""
     logged = ""
     while True:

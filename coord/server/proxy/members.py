@@ -26,7 +26,7 @@ from coord.server.transport.certificates import Certificates
 
 _log = logger(__name__)
 
-Metadata = tuple[tuple[str, str | bytes], ...]
+type Metadata = tuple[tuple[str, str | bytes], ...]
 
 MEMBER_LOST = Status(statuses.UNAVAILABLE, "grpc-proxy: the connection to the member was lost")
 

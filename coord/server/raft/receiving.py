@@ -267,7 +267,7 @@ def on_snapshot_status(core: Core, member: int, *, ok: bool) -> None:
 
 # --- Handlers by role
 
-_Handler = Callable[[Core, Message], None]
+type _Handler = Callable[[Core, Message], None]
 
 _ALL_ROLES: dict[Kind, _Handler] = {
     Kind.APP: on_append,

@@ -32,7 +32,7 @@ the default of 5 ms, a put took 10 ms on a disk with 0.3 ms of latency."""
 
 _WATCHDOG_SECONDS = 0.25
 
-Watchdog = Callable[[Server], None]
+type Watchdog = Callable[[Server], None]
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _NAMES = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from coord.server.runtime.invariant import InvariantBroken
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-class Pending(Generic[T]):
+class Pending[T]:
     """A result or an exception that arrives later. Use it only on the event loop."""
 
     __slots__ = ("_listeners", "_value", "done", "error")
@@ -65,7 +62,7 @@ class Pending(Generic[T]):
             self.error = error
             self.resolve(cast(T, None))
 
-    def map(self, change: Callable[[T], U]) -> Pending[U]:
+    def map[U](self, change: Callable[[T], U]) -> Pending[U]:
         """Return a `Pending` for `change(result)`. It fails if this one fails or `change` raises an exception."""
         return Chained(self, lambda: change(self.result()))
 
@@ -167,7 +164,7 @@ def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) ->
     return _TaskResult(work, cancellable)
 
 
-def after(first: Pending[Any] | None, start: Callable[[], T]) -> T | Pending[Any]:
+def after[T](first: Pending[Any] | None, start: Callable[[], T]) -> T | Pending[Any]:
     """Call `start` once `first` has succeeded, and return a `Pending` for its result or for either error.
 
     If `first` is None, just call `start` and return its result.

@@ -10,13 +10,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from inspect import GEN_RUNNING, getgeneratorstate
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coord._wire.statuses import STOPPED, Refused
 from coord.server.runtime.pending import Pending
 from coord.server.runtime.steps import STEP, WAIT, Steps
-
-T = TypeVar("T")
 
 TURN_BUDGET: Final = 2 * STEP
 _WAIT_SECONDS: Final = 0.01
@@ -29,7 +27,7 @@ _APPLY_STEPS: Final = 4
 client that kept counting the keys of a large delete doubled the latency of all writes."""
 
 
-class Job(Pending[T]):
+class Job[T](Pending[T]):
     """The result of steps that a `Scheduler` runs."""
 
     __slots__ = ("steps",)
@@ -86,7 +84,7 @@ class Scheduler:
             self.exhausted = True
             self._loop.call_soon(self._refill)
 
-    def start(self, steps: Steps[T], lane: object = None) -> Job[T]:
+    def start[T](self, steps: Steps[T], lane: object = None) -> Job[T]:
         """Queue a job, by default in its own lane. After `stop`, the job fails immediately."""
         job = Job(steps)
         if self._stopped:
@@ -113,7 +111,7 @@ class Scheduler:
 
         return self.start(guarded(), lane)
 
-    def run(self, steps: Steps[T], lane: object = None) -> T | Job[T]:
+    def run[T](self, steps: Steps[T], lane: object = None) -> T | Job[T]:
         """Like `start`, but begin immediately if possible, and return the result itself if one step is enough."""
         if not (self.exhausted or self._stopped or lane in self._lanes):
             try:

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from heapq import merge
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
-T = TypeVar("T")
-Sortable = TypeVar("Sortable", bytes, str, tuple[float, int])
-
-Steps: TypeAlias = Generator[int, None, T]
+type Steps[T] = Generator[int, None, T]
 
 STEP: Final = 1000
 """The number of units after which a generator should yield."""
@@ -24,7 +21,7 @@ WAIT: Final = -1
 """Yielded by work that cannot continue yet. It is resumed shortly afterwards."""
 
 
-def finish(steps: Steps[T]) -> T:
+def finish[T](steps: Steps[T]) -> T:
     """Run all steps without yielding and return the result. For startup and tools."""
     while True:
         try:
@@ -34,7 +31,7 @@ def finish(steps: Steps[T]) -> T:
             return result
 
 
-def sorted_steps(items: list[Sortable]) -> Steps[Iterator[Sortable]]:
+def sorted_steps[Sortable: (bytes, str, tuple[float, int])](items: list[Sortable]) -> Steps[Iterator[Sortable]]:
     """Sort `items` in runs. The returned iterator merges them, at one unit per item."""
     items_per_unit = 4
     run_length = items_per_unit * STEP

@@ -8,7 +8,7 @@ from typing import Any
 
 from coord._system.wakeup import Wakeup
 
-Done = Callable[[Any, BaseException | None], None]
+type Done = Callable[[Any, BaseException | None], None]
 
 
 class WorkerThread:

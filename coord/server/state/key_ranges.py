@@ -3,7 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
-Range = tuple[bytes, bytes | None]
+type Range = tuple[bytes, bytes | None]
 """A half-open range of keys. An end of None means no upper bound."""
 
 

@@ -36,8 +36,8 @@ from coord.server.state.v2.store import V2Store
 from coord.server.storage.backend import StorageBackend
 from coord.server.watch.hub import WatchHub
 
-Response = Any  # a response message from rpc.proto, or its encoding
-Handler = Callable[[Any], Response]
+type Response = Any  # a response message from rpc.proto, or its encoding
+type Handler = Callable[[Any], Response]
 
 # Frequent responses are encoded by hand. These are their protobuf fields: a tag, followed by a placeholder for a
 # varint, or by two for a length and the content.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import UNIMPLEMENTED, Refused, Status
@@ -44,7 +44,7 @@ OPEN_END: Final = b"\x00"
 """The `range_end` of a range with no upper bound."""
 
 Range = pb.RangeRequest
-Parts: TypeAlias = Iterator[tuple[int, bytes]]
+type Parts = Iterator[tuple[int, bytes]]
 """The work units and encoded response fields of each step. A step that only scans yields b""."""
 
 _SORT_POSITIONS: Final = {

@@ -106,4 +106,4 @@ APPLIED_TERM = b"term"
 FORMAT_KEY = b"coordFormat"
 """META bucket keys owned by the storage layer. The first two have the same names as in etcd."""
 
-Pair = tuple[bytes, bytes]
+type Pair = tuple[bytes, bytes]

@@ -20,7 +20,7 @@ _SMALL_BATCH_BYTES: Final = 1 << 12
 _FEW_KEYS: Final = 16
 _UNITS_PER_CHANGE: Final = 4
 
-_Head = tuple[list[bytes], bytes]
+type _Head = tuple[list[bytes], bytes]
 """The revision keys of a key's changes in one revision, and the key."""
 
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 from zlib import crc32
 
 from coord.server.runtime.invariant import invariant
 
-W = TypeVar("W")
 
-
-class _Node(Generic[W]):
+class _Node[W]:
     """A distinct range in the treap. Nodes are sorted by (start, end) and heap-ordered by `priority`."""
 
     __slots__ = ("end", "left", "max_end", "priority", "right", "start", "watchers")
@@ -31,7 +28,7 @@ class _Node(Generic[W]):
         return self.start, self.end is None, self.end or b""
 
 
-class WatcherIndex(Generic[W]):
+class WatcherIndex[W]:
     """Finds the watchers on a key.
 
     A watcher covers a single key (end b""), a range, or all keys from `start` onwards (end None). Single keys are
@@ -121,7 +118,7 @@ class WatcherIndex(Generic[W]):
         return groups
 
 
-def _update_max_end(node: _Node[W]) -> _Node[W]:
+def _update_max_end[W](node: _Node[W]) -> _Node[W]:
     """Recompute a node's `max_end` after its children have changed, and return the node."""
     max_end = node.end
     for child in (node.left, node.right):
@@ -135,7 +132,7 @@ def _update_max_end(node: _Node[W]) -> _Node[W]:
     return node
 
 
-def _split(tree: _Node[W] | None, pivot: tuple[bytes, bool, bytes]) -> tuple[_Node[W] | None, _Node[W] | None]:
+def _split[W](tree: _Node[W] | None, pivot: tuple[bytes, bool, bytes]) -> tuple[_Node[W] | None, _Node[W] | None]:
     """Split the tree into the parts below and above the sort key `pivot`, which must not be in the tree."""
     if tree is None:
         return None, None
@@ -148,7 +145,7 @@ def _split(tree: _Node[W] | None, pivot: tuple[bytes, bool, bytes]) -> tuple[_No
     return below, _update_max_end(tree)
 
 
-def _insert(tree: _Node[W] | None, node: _Node[W]) -> _Node[W]:
+def _insert[W](tree: _Node[W] | None, node: _Node[W]) -> _Node[W]:
     """Insert a node, and return the new root."""
     if tree is None:
         return node
@@ -163,7 +160,7 @@ def _insert(tree: _Node[W] | None, node: _Node[W]) -> _Node[W]:
     return _update_max_end(tree)
 
 
-def _merge(below: _Node[W] | None, above: _Node[W] | None) -> _Node[W] | None:
+def _merge[W](below: _Node[W] | None, above: _Node[W] | None) -> _Node[W] | None:
     """Join two trees, and return the new root. All ranges in `below` must sort before those in `above`."""
     if below is None or above is None:
         return below or above
@@ -176,7 +173,7 @@ def _merge(below: _Node[W] | None, above: _Node[W] | None) -> _Node[W] | None:
     return _update_max_end(above)
 
 
-def _remove(tree: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
+def _remove[W](tree: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
     """Remove a node, and return the new root."""
     invariant(tree is not None, "removed a range that is not in the tree", start=node.start)
     assert tree is not None

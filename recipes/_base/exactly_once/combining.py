@@ -17,7 +17,7 @@ import threading
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Hashable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from coord._backend.backend import Backend
 from coord._backend.backend_local import BackendLocal
@@ -25,13 +25,11 @@ from coord.errors import CoordError, OutcomeUnknown
 from coord.recipes._base import admission
 from coord.recipes._base.exactly_once.change_log import UNKNOWN, ChangeLog, Handover, Outcome, ends_only_the_caller
 
-S = TypeVar("S")
-
 ALONE: Final = 16
 """Up to this many simultaneous callers send their own requests. A caller in a line can wait for two round trips."""
 
 
-class _Call(admission.Caller, Generic[S]):
+class _Call[S](admission.Caller):
     """A caller in a line.
 
     The sender sets `sent` and then reads `left`, and a caller that gives up does the opposite. Whichever thread is
@@ -52,7 +50,7 @@ class _Call(admission.Caller, Generic[S]):
         self.amount = amount
 
 
-class _Batch(Handover[S]):
+class _Batch[S](Handover[S]):
     """The calls that one update serves. Its attempts may include fewer and fewer of them, as callers give up.
 
     Attributes:
@@ -108,7 +106,7 @@ class _Batch(Handover[S]):
                 call.result = Outcome(state, None, outcome.sent_at)
 
 
-class _Line(deque[_Call[S]]):
+class _Line[S](deque[_Call[S]]):
     """The callers that wait for one value, oldest first.
 
     Attributes:
@@ -126,7 +124,7 @@ _blocked_threads: Final[set[int]] = set()
 """The threads that are in a line. In one, their signal handlers would wait behind the interrupted call."""
 
 
-class CombinedLog(ChangeLog[S]):
+class CombinedLog[S](ChangeLog[S]):
     """A `ChangeLog` whose changes are amounts, of which several can be stored as one.
 
     Attributes:
@@ -218,7 +216,7 @@ class CombinedLog(ChangeLog[S]):
         line.batch = None
 
 
-async def _wait_in_line(
+async def _wait_in_line[S](
     backend: Backend, own: _Call[S], line: _Line[S], deadline: float | None, asked_at: float
 ) -> Outcome[S] | CoordError | None:
     """Wait for the call's result, or return None once the caller is the first in the line.
@@ -247,14 +245,14 @@ async def _wait_in_line(
     return own.result
 
 
-def _abandon(batch: _Batch[S] | None, backend: Backend) -> None:
+def _abandon[S](batch: _Batch[S] | None, backend: Backend) -> None:
     """Invalidate the request of a batch whose callers have all left."""
     if batch is not None and batch.unanswered is not None:
         _, receipt = batch.unanswered
         backend.leave_to_keeper(receipt.ticket)
 
 
-def _wake_first(line: _Line[S]) -> bool:
+def _wake_first[S](line: _Line[S]) -> bool:
     """Wake the first caller, and return whether there is one."""
     try:
         first = line[0]

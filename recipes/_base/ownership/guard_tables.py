@@ -22,9 +22,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, Final, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final, NamedTuple
 
 _TAKEN: Final = object()  # marks a missing entry of `Guards`, whose values can be None
 _GENERATOR_FLAGS: Final = 0x20 | 0x200  # CO_GENERATOR and CO_ASYNC_GENERATOR of `inspect`, which is slow to import
@@ -35,7 +33,7 @@ _FORWARDING_METHODS: Final = frozenset(
 )
 
 
-class Guards(dict[T, object]):
+class Guards[T](dict[T, object]):
     """Maps guards to the threads or tasks that acquired them, oldest first."""
 
     __slots__ = ("__weakref__",)
@@ -83,7 +81,7 @@ class CallSite:
     stack_mark: object = None
 
 
-class Blocks(dict[T, CallSite]):
+class Blocks[T](dict[T, CallSite]):
     """Maps the guards of open blocks to where they were entered, oldest first."""
 
     __slots__ = ()
@@ -128,7 +126,7 @@ def is_inside(statements: dict[Statement, int]) -> bool:
     return False
 
 
-def _matches(blocks: dict[T, CallSite], leaving: CallSite, stack: Any) -> Iterator[T]:
+def _matches[T](blocks: dict[T, CallSite], leaving: CallSite, stack: Any) -> Iterator[T]:
     """Yield the guards that an exit may mean, best match first."""
     newest_first = list(reversed(blocks.items()))
 

@@ -6,17 +6,14 @@ are plain, mutable containers.
 
 from __future__ import annotations
 
-from typing import Any, NoReturn, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Any, NoReturn
 
 
 def _refuse_change(self: object, *_: Any, **__: Any) -> NoReturn:
     raise TypeError("this value is shared and read-only: modify a copy, or store a new value with update()")
 
 
-class FrozenDict(dict[K, V]):
+class FrozenDict[K, V](dict[K, V]):
     """A read-only dict."""
 
     __slots__ = ()
@@ -27,7 +24,7 @@ class FrozenDict(dict[K, V]):
         return (dict, (dict(self),))
 
 
-class FrozenList(list[V]):
+class FrozenList[V](list[V]):
     """A read-only list."""
 
     __slots__ = ()
@@ -38,7 +35,7 @@ class FrozenList(list[V]):
         return (list, (list(self),))
 
 
-class FrozenSet(set[V]):
+class FrozenSet[V](set[V]):
     """A read-only set. pydantic warns when it serializes a `frozenset` in a field that is declared as `set`."""
 
     __slots__ = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from coord.recipes._base.views.snapshot import Pairs, RangeSnapshot, SnapshotMirror
 
@@ -24,10 +24,6 @@ class Member(Protocol):
         ...
 
 
-M = TypeVar("M", bound=Member)
-C = TypeVar("C")
-
-
 class ChangeKind(enum.Enum):
     """The kind of change to a party member or a service instance."""
 
@@ -36,7 +32,7 @@ class ChangeKind(enum.Enum):
     LEFT = "left"
 
 
-class MemberMirror(SnapshotMirror[M, C]):
+class MemberMirror[M: Member, C](SnapshotMirror[M, C]):
     """A mirror whose values are members."""
 
     _sorted: tuple[RangeSnapshot[M] | None, tuple[M, ...]] = (None, ())
@@ -52,7 +48,9 @@ class MemberMirror(SnapshotMirror[M, C]):
         return members
 
 
-def member_changes(changed: Pairs[M], create: Callable[[ChangeKind, M, int], C], revision: int) -> list[C]:
+def member_changes[M: Member, C](
+    changed: Pairs[M], create: Callable[[ChangeKind, M, int], C], revision: int
+) -> list[C]:
     """Return the changes to report: departures first, then arrivals and updates, each oldest first."""
     changes: list[tuple[ChangeKind, M]] = []
     for before, after in changed:

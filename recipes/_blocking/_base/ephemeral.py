@@ -8,10 +8,10 @@ from typing import Self
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.ephemeral import EphemeralBase, V
+from coord.recipes._base.ephemeral import EphemeralBase, Storable
 
 
-class Ephemeral(EphemeralBase[V]):
+class Ephemeral[V: Storable](EphemeralBase[V]):
     """A key that exists for the duration of an ``with`` block, or from `open` to `close`."""
 
     def open(self) -> Self:

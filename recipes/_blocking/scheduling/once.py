@@ -20,7 +20,7 @@ from coord.recipes._base.recipe import RecipeClient, client_deadline
 from coord.recipes._base.timeouts import acquire_options
 from coord.recipes._blocking._base.ownership.contended import Guarded
 from coord.recipes._blocking._base.ownership.guard import Guard
-from coord.recipes.scheduling.once import OnceGuardBase, OnceJob, P
+from coord.recipes.scheduling.once import OnceGuardBase, OnceJob
 from coord.recipes.scheduling.runs import JobRun
 from coord.recipes.scheduling.skipping import check_on_conflict, enter_unless_running
 
@@ -98,7 +98,7 @@ class Once(Guarded[OnceGuard]):
         """
         return self._acquire(self._timeout)
 
-    def run(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    def run[**P](self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run the function unless the job is done, and return the result, regardless of which process produced it.
 
         The result is serialized as JSON, so a tuple becomes a list. It is None if the call was skipped. The name of
@@ -128,7 +128,7 @@ class Once(Guarded[OnceGuard]):
             guard.result = call(function, *args, **kwargs)
         return json.loads(json.dumps(guard.result))  # the same value that later callers get
 
-    def __call__(self, function: Callable[P, object]) -> Callable[P, Any]:
+    def __call__[**P](self, function: Callable[P, object]) -> Callable[P, Any]:
         """Decorate a function so that each call goes through `run`.
 
         Raises:

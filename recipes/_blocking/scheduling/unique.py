@@ -18,7 +18,7 @@ from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._blocking._base.ownership.contended import Guarded
 from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes.scheduling.skipping import check_on_conflict, enter_unless_running
-from coord.recipes.scheduling.unique import P, R, UniqueGuardBase, UniqueRuns
+from coord.recipes.scheduling.unique import UniqueGuardBase, UniqueRuns
 
 
 class UniqueGuard(UniqueGuardBase, Guard):
@@ -75,7 +75,7 @@ class Unique(Guarded[UniqueGuard]):
         self._period = 0.0 if period is None else ttl_seconds(period, "period")
         self._on_conflict = check_on_conflict(on_conflict)
 
-    def run(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | None:
+    def run[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | None:
         """Run the function and return its result, or None if the call was skipped.
 
         Raises:
@@ -90,7 +90,7 @@ class Unique(Guarded[UniqueGuard]):
         try:
             work = self._per_call(function)(args, kwargs)  # with the arguments filled into its name
             guard = work._acquire(self._timeout)
-        except (AlreadyRunning, AlreadyDone):
+        except AlreadyRunning, AlreadyDone:
             if self._on_conflict != "skip":
                 raise
             return None
@@ -98,7 +98,7 @@ class Unique(Guarded[UniqueGuard]):
         with guard:
             return call(function, *args, **kwargs)
 
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]:
+    def __call__[**P, R](self, function: Callable[P, R]) -> Callable[P, R | None]:
         """Decorate a function so that each call goes through `run`.
 
         Raises:

@@ -20,10 +20,10 @@ from coord.recipes.config.model.paths import is_path_segment
 from coord.recipes.config.model.type_info import adapter, is_pydantic
 from coord.recipes.config.model.values import only_scalars
 
-Aliases = Mapping[str, list[str]]
+type Aliases = Mapping[str, list[str]]
 """The aliases of the fields of one model, by name."""
 
-Spelled = Mapping[str, str]
+type Spelled = Mapping[str, str]
 """The word that a source has used for a field, by the field's path with a leading slash."""
 
 

@@ -33,7 +33,7 @@ from tests.client.scripted_server import Connection, ScriptedServer
 from tests.support.authority import Authority
 from tests.support.waiting import PATIENCE, in_thread
 
-Send = Callable[[Endpoint, Tls | None, bytes], Any]
+type Send = Callable[[Endpoint, Tls | None, bytes], Any]
 PATH = "/service/Method"
 
 

@@ -26,7 +26,7 @@ from coord._core.clock import now
 from coord._core.waiting import Mailbox
 from tests.support.waiting import PATIENCE
 
-Dial = Callable[[str], socket.socket]
+type Dial = Callable[[str], socket.socket]
 
 
 def resolve(address: Address) -> list[dialing.SocketAddress]:

@@ -23,7 +23,7 @@ from tests.server.state.machine import Machine
 
 STEPS = 500
 WATCHERS = 12
-Received = dict[int, list[Any]]
+type Received = dict[int, list[Any]]
 """The responses that a stream delivered to each of its watchers, with and without events."""
 
 

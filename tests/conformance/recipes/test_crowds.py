@@ -27,7 +27,7 @@ from tests.support.waiting import in_thread, until
 LIMIT = 2
 CROWD = 40
 
-Call = Callable[[coord.aio.Client], Awaitable[object]]
+type Call = Callable[[coord.aio.Client], Awaitable[object]]
 
 
 @pytest.fixture(autouse=True)

@@ -142,7 +142,7 @@ async def cancelled_close(trial: Trial) -> None:
     await trial.client.close()  # this one must not wait for the function
 
 
-Step = Callable[[Trial], Awaitable[None]]
+type Step = Callable[[Trial], Awaitable[None]]
 
 ASYNCIO_ENDINGS: list[tuple[Step, Step, list[str]]] = [
     (gathers, error, [kind for kind in RECIPES if kind != "every"]),  # a failed run does not end the term

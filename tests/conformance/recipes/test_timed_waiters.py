@@ -21,7 +21,7 @@ from coord.errors import CallTimeout, LockTimeout
 from coord.recipes._base.retry import Retrier
 from tests.support.keys import stored
 
-Recipe = Callable[[coord.Client], Any]
+type Recipe = Callable[[coord.Client], Any]
 
 CONFLICTS: dict[str, tuple[Recipe, ...]] = {
     "lock": (lambda client: client.lock("a", timeout=60),) * 2,

@@ -15,7 +15,7 @@ from tests.e2e.support.subprocesses import python
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
-Run = Callable[..., list[str]]
+type Run = Callable[..., list[str]]
 
 COMMON = """
 import asyncio, contextlib, logging, signal, sys

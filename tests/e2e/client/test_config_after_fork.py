@@ -19,7 +19,7 @@ from tests.support.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.linux, pytest.mark.timeout(120)]
 
-InChild = Callable[..., str]
+type InChild = Callable[..., str]
 
 PROGRAM = """
 import asyncio, contextlib, os, signal, sys, threading

@@ -19,7 +19,7 @@ from tests.support.servers import running
 from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 3
-Acquired = Callable[[], None]
+type Acquired = Callable[[], None]
 """Called by each of the loops below whenever it becomes the owner or does its work."""
 
 _PARTITIONERS_OPENED = threading.Barrier(2)  # the owner and the standby

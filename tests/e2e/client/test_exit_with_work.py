@@ -70,7 +70,7 @@ def announce_waits(handle):
     handle._join = announce_and_join
 """
 
-Launch = Callable[[str, str], Subprocess]
+type Launch = Callable[[str, str], Subprocess]
 
 
 @pytest.fixture

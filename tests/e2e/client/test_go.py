@@ -40,7 +40,7 @@ with coord.connect(endpoint, timeout=20) as client:
 print("done")
 """
 
-Peer = Callable[..., Subprocess]
+type Peer = Callable[..., Subprocess]
 
 
 @pytest.fixture(scope="session")

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.process, pytest.mark.no_process_keys("the writes are c
 
 SECONDS = 30.0
 Steps = AsyncIterator[None]
-Scenario = Callable[[Any], Steps]
+type Scenario = Callable[[Any], Steps]
 
 
 async def resolve(result: Any) -> Any:

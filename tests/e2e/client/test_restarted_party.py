@@ -41,7 +41,7 @@ except coord.CoordError as error:
     print(type(error).__name__)
 """
 
-Start = Callable[..., Subprocess]
+type Start = Callable[..., Subprocess]
 
 
 @pytest.fixture

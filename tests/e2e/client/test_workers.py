@@ -26,7 +26,7 @@ from tests.support.waiting import PATIENCE, until
 
 JOBS = int(os.environ.get("COORD_WORKER_JOBS", "1000"))
 
-Start = Callable[..., subprocess.Popen[bytes]]
+type Start = Callable[..., subprocess.Popen[bytes]]
 
 PROGRAM = """
 import asyncio, logging, os, sys, time

@@ -6,7 +6,7 @@ import re
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import make_dataclass
-from typing import Annotated, Any, Literal, NamedTuple, NewType
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypeAliasType, TypedDict
 from unittest.mock import AsyncMock
 from urllib.parse import quote
 
@@ -23,7 +23,6 @@ from pydantic import (
     SecretStr,
     create_model,
 )
-from typing_extensions import TypeAliasType, TypedDict
 
 import coord
 from coord.console.long_keys import abbreviate

@@ -15,7 +15,7 @@ from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-Start = Callable[[], Subprocess]
+type Start = Callable[[], Subprocess]
 
 
 def _wait_for_replicas(lock: coord.Lock, number: int) -> None:

@@ -37,7 +37,7 @@ async def answer() -> int:
 uvicorn.run(app, port=int(sys.argv[1]), timeout_keep_alive=60)
 """
 
-Call = Callable[[str], int]
+type Call = Callable[[str], int]
 """Sends a GET or POST request and returns the process ID of the instance that responded."""
 
 

@@ -54,7 +54,7 @@ class Broker:
             return connection.llen("celery")
 
 
-Celery = Callable[..., Subprocess]
+type Celery = Callable[..., Subprocess]
 
 
 @pytest.fixture

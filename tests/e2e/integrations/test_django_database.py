@@ -99,7 +99,7 @@ other.cursor().execute(sys.argv[2])
 uses_database(select)("SELECT 1")
 """
 
-Django = Callable[..., Subprocess]
+type Django = Callable[..., Subprocess]
 
 
 @pytest.fixture

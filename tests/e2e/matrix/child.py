@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from tests.support.both_apis import run_with_client, sleep
 
-Program = Callable[[Any, str], Awaitable[None]]
+type Program = Callable[[Any, str], Awaitable[None]]
 
 TTL: Final = float(os.environ.get("COORD_MATRIX_TTL", "60"))
 """The TTL that programs request, long enough to survive a server restart on a busy machine."""

@@ -23,7 +23,7 @@ from coord._client.local_server import LocalServer
 from coord.errors import LocalServerError
 from tests.support.documents import DOCUMENTS, ROOT
 
-Start = Callable[..., "subprocess.Popen[str]"]
+type Start = Callable[..., subprocess.Popen[str]]
 
 HOLD = "import coord, sys\nwith coord.lock('a', ttl=2): print('held', flush=True); sys.stdin.read()"
 README = DOCUMENTS[ROOT / "README.md"]

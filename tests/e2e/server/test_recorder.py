@@ -44,7 +44,7 @@ from tests.support.waiting import in_thread, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
 
-StartRecorder = Callable[..., Subprocess]
+type StartRecorder = Callable[..., Subprocess]
 
 # The command, but with a page for every few events.
 SMALL_PAGES = """

@@ -25,7 +25,7 @@ class Held(NamedTuple):
     is_view: bool = False
 
 
-Hold = Callable[[Any], Awaitable[Held]]
+type Hold = Callable[[Any], Awaitable[Held]]
 
 HOLDS: dict[str, Hold] = {}
 

@@ -13,8 +13,8 @@ from typing import Any
 import coord
 from tests.support.both_apis import as_async, as_callback, iterate, next_item, resolve
 
-Prepare = Callable[[coord.Client], object]
-Wait = Callable[[Any], Awaitable[object]]
+type Prepare = Callable[[coord.Client], object]
+type Wait = Callable[[Any], Awaitable[object]]
 
 WAITS: dict[str, tuple[Prepare, Wait]] = {}
 """Maps each name to its setup, which stays in place during the wait, and the wait itself."""

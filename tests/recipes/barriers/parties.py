@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import types
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from coord._backend.renewal import Session
 from coord._core.waiting import Listen
 from tests.support.direct_backend import DirectBackend, Sandbox
-
-T = TypeVar("T")
 
 WAITS = "waits"
 
@@ -53,7 +51,7 @@ class Party(DirectBackend):
         for session in self.sessions():
             self.sandbox.server.revoke(session.lease)
 
-    async def _wait(
+    async def _wait[T](
         self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
     ) -> T | None:
         while True:

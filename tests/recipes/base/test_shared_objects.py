@@ -24,7 +24,7 @@ STEPS = 16
 PERMITS = 4
 KINDS = ["lock", "semaphore", "election", "once", "unique"]
 
-Entered = tuple[Any, Callable[[], Any]]
+type Entered = tuple[Any, Callable[[], Any]]
 
 
 class Wrapper:

@@ -35,7 +35,7 @@ def apply_changes(reported: dict[bytes, str], changes: list[InstanceChange]) -> 
             reported[change.instance.key] = change.instance.address
 
 
-Ports = dict[str, int | None]
+type Ports = dict[str, int | None]
 """The port of each instance by name, or None for an instance that is absent."""
 
 

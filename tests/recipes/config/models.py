@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, NewType, NotRequired
 from uuid import UUID
 
 import pydantic
-from typing_extensions import TypedDict
+from typing_extensions import TypedDict  # a class of its own, which users' models may still derive from
 
 from coord.recipes.config.model.schema import schema_of
 from coord.recipes.config.reading.merging import Layer

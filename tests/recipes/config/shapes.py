@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypedDict
 
 import pydantic
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, RootModel, model_validator
 from pydantic.alias_generators import to_camel
-from typing_extensions import TypeAliasType, TypedDict
-
-T = TypeVar("T")
 
 
 class Camel(BaseModel):
@@ -73,7 +70,7 @@ class Typed(TypedDict):
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     max_size: T
     host_name: str
 
@@ -105,7 +102,7 @@ class Sqlite(BaseModel):
 
 
 Tagged = Annotated[Disk | Cloud, Field(discriminator="kind")]
-PoolAlias = TypeAliasType("PoolAlias", Pool)
+type PoolAlias = Pool
 
 
 def model_with(kind: Any, default: Any = ..., base: type[BaseModel] = Camel) -> Any:

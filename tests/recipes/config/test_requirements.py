@@ -3,12 +3,11 @@
 import json
 from dataclasses import dataclass
 from itertools import combinations
-from typing import NotRequired
+from typing import NotRequired, TypedDict
 
 import pytest
 from pydantic import BaseModel, Field, model_validator
 from pydantic_settings import BaseSettings
-from typing_extensions import TypedDict
 
 from coord.errors import ConfigInvalid
 from coord.recipes.config.json_schema import json_schema_of

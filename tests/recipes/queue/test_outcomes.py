@@ -17,7 +17,7 @@ from coord._core.coroutines import run_blocking
 from coord.errors import JobLost, SpaceExceeded, UsageError
 from tests.support.waiting import PATIENCE
 
-Handler = Callable[[Any], Coroutine[Any, Any, None]]
+type Handler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
 async def complete(call: Any) -> None:

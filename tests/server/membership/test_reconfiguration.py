@@ -40,7 +40,7 @@ def reconfiguration(members: str, *, strict: bool = True) -> Reconfiguration:
     return Reconfiguration(replica, network, strict=strict)
 
 
-Change = Callable[[Reconfiguration], Any]
+type Change = Callable[[Reconfiguration], Any]
 
 
 def add(member: Member) -> Change:

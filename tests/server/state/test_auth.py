@@ -24,7 +24,7 @@ from coord.server.state.machine import StateMachine
 from coord.server.state.ranges import OPEN_END, bounds
 from tests.server.state.machine import Machine, refusal
 
-KeyRange = tuple[bytes, bytes]
+type KeyRange = tuple[bytes, bytes]
 KEYS = st.text("abc", min_size=1, max_size=2).map(str.encode)
 RANGES = st.tuples(KEYS, KEYS | st.sampled_from((b"", OPEN_END)))
 # The keys that begin with "d" are after all bounded ranges.

@@ -21,7 +21,7 @@ BUCKETS = (Bucket.KEY, Bucket.LEASE)
 # Few keys, so that a key is often written, deleted and written again in different layers.
 keys = st.sampled_from([b"a", b"b", b"ba", b"c"]) | st.binary(min_size=1, max_size=2)
 buckets = st.sampled_from(BUCKETS)
-State = dict[Bucket, dict[bytes, bytes]]
+type State = dict[Bucket, dict[bytes, bytes]]
 
 
 class BackendModel(RuleBasedStateMachine):

@@ -20,7 +20,7 @@ from coord.server.transport.http2.keepalive import KeepalivePolicy
 from tests.server.waiting import until
 from tests.support.authority import Authority
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+type Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def respond(exchange: HttpExchange) -> None:

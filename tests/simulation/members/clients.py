@@ -23,7 +23,7 @@ FLOOD_BYTES: Final = 2 << 10
 _KEYS_PER_TXN: Final = 16
 _NO_EFFECT: Final = (UNREACHABLE, statuses.NO_LEADER, statuses.NO_SPACE, statuses.TOO_MANY_REQUESTS)
 
-Workload = Callable[[], Coroutine[Any, Any, None]]
+type Workload = Callable[[], Coroutine[Any, Any, None]]
 
 
 def under(prefix: bytes) -> dict[str, Any]:

@@ -109,7 +109,7 @@ async def move_leader(run: Simulation, victim: Machine, seconds: float) -> None:
             await run.clients.channel(run.leader().host).call(methods.MOVE_LEADER, request)
 
 
-Fault = Callable[["Simulation", Machine, float], Awaitable[None]]
+type Fault = Callable[[Simulation, Machine, float], Awaitable[None]]
 
 FOUNDING_FAULTS: Final[tuple[Fault, ...]] = (partition, delay, power_loss, kill, pause)
 

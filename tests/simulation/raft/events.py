@@ -15,7 +15,7 @@ _RECENT: Final = 60
 
 _FIELDS: Final = ("term", "log_term", "index", "commit", "reject", "hint", "entries", "snapshot", "context")
 
-Event = tuple[float, int, Callable[[Any], None], Any]
+type Event = tuple[float, int, Callable[[Any], None], Any]
 
 
 class Events:

@@ -14,7 +14,7 @@ import pytest
 from tests.simulation.recipes.simulator import runner, sweep
 from tests.simulation.recipes.simulator.runner import Build, Totals
 
-Patch = Callable[[contextlib.ExitStack], None]
+type Patch = Callable[[contextlib.ExitStack], None]
 
 
 def sampled(build: Build, seeds: int) -> Totals:

@@ -29,7 +29,7 @@ EXPIRATIONS_PER_ENTRY: Final = 200
 _RECORD_BYTES: Final = 256
 
 
-Listing = dict[str, list[V2Node]]
+type Listing = dict[str, list[V2Node]]
 """The sorted contents of directories without their hidden nodes, indexed by key."""
 
 

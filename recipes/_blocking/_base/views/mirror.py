@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 
 from coord._core.coroutines import run_blocking
-from coord.recipes._base.views.mirror import C, Mirror
+from coord.recipes._base.views.mirror import Mirror
 
 
-def follow(create: Callable[[], Mirror[C]]) -> Iterator[C]:
+def follow[C](create: Callable[[], Mirror[C]]) -> Iterator[C]:
     """Yield all changes of a new mirror, beginning with the existing entries."""
     with closing(create()) as mirror:
         while True:

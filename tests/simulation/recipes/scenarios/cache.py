@@ -28,7 +28,7 @@ KEYS = (b"c/a", b"c/b", b"c/c", b"other")
 FLASH = b"c/flash"
 POLL_SECONDS = 0.2  # polling interval while waiting for a revision
 
-State = dict[bytes, bytes]
+type State = dict[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,8 +29,8 @@ from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, SimWorld
 
-Call = Callable[[SimClient], Awaitable[object]]
-Recipe = Callable[[Choices, Any], tuple[Scenario, list[Call]]]
+type Call = Callable[[SimClient], Awaitable[object]]
+type Recipe = Callable[[Choices, Any], tuple[Scenario, list[Call]]]
 """Takes the timeout, and returns a scenario without clients and the calls that each client makes in rotation."""
 
 HOLD = 0.2

@@ -30,7 +30,7 @@ CALLS: Final = 3  # of each waiting, cancelling and discarding client
 PAUSES: Final = (0.0, 0.5, 1.0, 1.0, 4.0, 11.0)  # before a call; those that equal `Shape.work` race with an ack
 TIMEOUT: Final = 20.0
 
-Call = Callable[[SimClient, AsyncQueue[Any], str], Awaitable[None]]
+type Call = Callable[[SimClient, AsyncQueue[Any], str], Awaitable[None]]
 
 
 class End(NamedTuple):

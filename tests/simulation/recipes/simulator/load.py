@@ -16,7 +16,7 @@ RECOVERY_SECONDS: Final = 120.0
 MIN_CALLS: Final = 60
 """The load lasts for this many calls after the faults, so that anything that each call leaves behind adds up."""
 
-Call = Callable[[], Awaitable[object]]
+type Call = Callable[[], Awaitable[object]]
 """A true result is a success."""
 
 

@@ -26,7 +26,7 @@ SHOWN = 5  # failures printed in full
 ENOUGH = 20  # stop after this many failures
 
 
-Build = Callable[[int], Scenario]
+type Build = Callable[[int], Scenario]
 
 
 @dataclass(slots=True)

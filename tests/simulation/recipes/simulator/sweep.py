@@ -16,9 +16,9 @@ from tests.simulation.recipes.simulator.net import Stage
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import SimClient, SimWorld
 
-Make = Callable[[Choices], Scenario]
-Do = Callable[[SimWorld, SimClient], None]
-Can = Callable[[SimWorld, SimClient], bool]
+type Make = Callable[[Choices], Scenario]
+type Do = Callable[[SimWorld, SimClient], None]
+type Can = Callable[[SimWorld, SimClient], bool]
 
 LATENESS: Final = range(4)
 
