@@ -10,6 +10,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from itertools import batched
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -136,8 +137,8 @@ class KazooApplication:
 
             # Read only the new instances, with up to 100 requests in flight.
             new = list(names - instances.keys())
-            for start in range(0, len(new), 100):
-                read(new[start : start + 100])
+            for batch in batched(new, 100):
+                read(batch)
 
         def read(names: list[str]) -> None:
             requests = {name: self._client.get_async(f"/{service}/{name}") for name in names}

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import batched
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -127,6 +128,6 @@ def _may_contend(key: bytes, lease: int) -> bool:
 async def _read_all[N, T](names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:
     """Call `read` for each name, with a limited number of calls at a time."""
     results: list[T] = []
-    for start in range(0, len(names), _CONCURRENCY):
-        results += await asyncio.gather(*map(read, names[start : start + _CONCURRENCY]))
+    for batch in batched(names, _CONCURRENCY):
+        results += await asyncio.gather(*map(read, batch))
     return results

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final
 
 from coord._core.validation import check_number
@@ -19,7 +18,7 @@ from coord.recipes.registry.instance import Instance
 logger = logging.getLogger("coord.registry")
 
 
-NONE_RETAINED: Final[Mapping[bytes, Instance]] = MappingProxyType({})
+NONE_RETAINED: Final[Mapping[bytes, Instance]] = frozendict()
 
 
 PANIC_WINDOW_SECONDS: Final = 15.0
@@ -115,7 +114,7 @@ class PanicMode:
             self._retain()
 
     def _retain(self) -> None:
-        self._retained = MappingProxyType({key: instance for key, (_, instance) in self._vanished.items()})
+        self._retained = frozendict({key: instance for key, (_, instance) in self._vanished.items()})
 
     def _stop(self, reason: str) -> None:
         logger.warning("instances that vanished are no longer used: %s", reason)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-CRASH = object()
+CRASH = sentinel("CRASH")
 
 
 class Difference(NamedTuple):

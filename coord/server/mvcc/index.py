@@ -72,7 +72,7 @@ class KeyIndex:
 
         # Each history gains the key's last put and its tombstone. If none of the keys has a history yet, one call
         # creates them all.
-        appended = zip(keys, map(_pack_two_items, entries, tombstones), strict=True)
+        appended = zip(keys, map(_pack_two_items, entries, tombstones, strict=True), strict=True)
         if self.history.keys().isdisjoint(keys):
             self.history.update(appended)
         else:

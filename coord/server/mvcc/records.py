@@ -124,7 +124,7 @@ def encode_tombstones(keys: list[bytes]) -> list[bytes]:
     """Like `encode_tombstone`, for many keys."""
     # `map` keeps the loop in C, because a delete may have a million keys.
     prefixes = map(_key_prefix, map(len, keys))
-    return list(map(add, prefixes, keys))
+    return list(map(add, prefixes, keys, strict=True))
 
 
 @lru_cache(maxsize=1024)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from heapq import merge
+from itertools import batched
 from typing import Final
 
 type Steps[T] = Generator[int, None, T]
@@ -37,8 +38,8 @@ def sorted_steps[Sortable: (bytes, str, tuple[float, int])](items: list[Sortable
     run_length = items_per_unit * STEP
 
     runs = []
-    for start in range(0, len(items), run_length):
-        run = sorted(items[start : start + run_length])
+    for batch in batched(items, run_length):
+        run = sorted(batch)
         runs.append(run)
         yield len(run) // items_per_unit
     return merge(*runs)

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-_TAKEN: Final = object()  # marks a missing entry of `Guards`, whose values can be None
+_TAKEN: Final = sentinel("_TAKEN")  # marks a missing entry of `Guards`, whose values can be None
 _GENERATOR_FLAGS: Final = 0x20 | 0x200  # CO_GENERATOR and CO_ASYNC_GENERATOR of `inspect`, which is slow to import
 _RESUMABLE_FLAGS: Final = _GENERATOR_FLAGS | 0x80  # and CO_COROUTINE
 

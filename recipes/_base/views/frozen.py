@@ -1,7 +1,7 @@
 """Read-only containers for results that all readers of a view share.
 
-Unlike `MappingProxyType`, they subclass the built-in types, so they compare, print and serialize the same way. Copies
-are plain, mutable containers.
+Unlike `frozendict` and `tuple`, they subclass `dict` and `list`, so they compare, print and serialize the same way.
+Copies are plain, mutable containers.
 """
 
 from __future__ import annotations

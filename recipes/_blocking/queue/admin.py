@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import batched
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
@@ -29,8 +30,7 @@ def revive_all(client: RecipeClient, name: str) -> Iterator[tuple[str, bool]]:
     items = run_blocking(read_dead_keys(keys, retrier))
 
     recorded = False
-    for start in range(0, len(items), MAX_BATCH):
-        batch = items[start : start + MAX_BATCH]
+    for batch in batched(items, MAX_BATCH):
         results = run_blocking(revive_batch(keys, batch, retrier()))
         if not recorded and any(results.values()):  # not at the end, because the caller may be interrupted
             run_blocking(record_action(client._backend, "queue", name, "retry-all"))

@@ -33,7 +33,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow  # they start many servers
 
-ANY = object()  # a value that differs between servers
+ANY = sentinel("ANY")  # a value that differs between servers
 
 
 class Case(NamedTuple):
