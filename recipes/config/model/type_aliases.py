@@ -1,14 +1,14 @@
-"""Resolves the aliases that a ``type`` statement or `typing_extensions.TypeAliasType` creates."""
+"""Resolves the aliases that a ``type`` statement creates."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, ForwardRef, Literal, TypeAliasType, TypeVar, get_args, get_origin
 
 
 def resolve_alias(kind: Any) -> Any:
     """Return the type that an alias names. Return any other type, and an alias that may be recursive, unchanged."""
     alias = get_origin(kind) or kind
-    if not _is_alias(alias) or _may_contain(alias.__value__, alias, ()):
+    if not isinstance(alias, TypeAliasType) or _may_contain(alias.__value__, alias, ()):
         return kind
 
     # Substitute the arguments of a generic alias: with ``type Names[T] = list[T]``, ``Names[str]`` is ``list[str]``.
@@ -20,10 +20,6 @@ def resolve_alias(kind: Any) -> Any:
         value = value[tuple(arguments.get(parameter, Any) for parameter in parameters)]
 
     return resolve_alias(value)
-
-
-def _is_alias(kind: Any) -> bool:
-    return type(kind).__name__ == "TypeAliasType"  # typing and typing_extensions each have such a class
 
 
 def _may_contain(kind: Any, alias: Any, visited: tuple[Any, ...]) -> bool:
@@ -40,7 +36,7 @@ def _may_contain(kind: Any, alias: Any, visited: tuple[Any, ...]) -> bool:
         parts = parts[:1]
 
     # Look inside other aliases too, but only once, because they may be recursive themselves.
-    if _is_alias(origin) and origin not in visited:
+    if isinstance(origin, TypeAliasType) and origin not in visited:
         parts = (*parts, origin.__value__)
         visited = (*visited, origin)
     return any(_may_contain(part, alias, visited) for part in parts)
