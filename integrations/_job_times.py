@@ -155,5 +155,5 @@ def _id_or_arguments(job: Job) -> str:
         return str(job.id)
     try:
         return json.dumps([job.args, job.kwargs], default=lambda value: type(value).__name__, skipkeys=True)
-    except (ValueError, RuntimeError):  # a list contains itself, or a running job is changing a dictionary
+    except ValueError, RuntimeError:  # a list contains itself, or a running job is changing a dictionary
         return ""

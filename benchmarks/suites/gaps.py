@@ -91,7 +91,7 @@ class Application:
                         with self._recording_errors(), closing(self._operations(client)) as operations:
                             self.successes.extend(time.monotonic() for _ in operations)
 
-    def _operations(self, client: coord.Client) -> Generator[None, None, None]:
+    def _operations(self, client: coord.Client) -> Generator[None]:
         if self.workload == "config":
             with client.config("/app/", defaults={"serial": 0}) as config:
                 seen = None
@@ -120,7 +120,7 @@ class Application:
                                 async for _ in operations:
                                     self.successes.append(time.monotonic())
 
-    async def _async_operations(self, client: coord.aio.Client) -> AsyncGenerator[None, None]:
+    async def _async_operations(self, client: coord.aio.Client) -> AsyncGenerator[None]:
         if self.workload == "config":
             async with client.config("/app/", defaults={"serial": 0}) as config:
                 seen = None

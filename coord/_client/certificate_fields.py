@@ -30,7 +30,7 @@ def common_name(pem: bytes) -> str:
                 if kind == _COMMON_NAME:
                     names.append(value)
         return names[-1].decode()
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return ""
 
 
@@ -41,7 +41,7 @@ def expiry(pem: bytes) -> datetime | None:
         tag, text = validity[1]
         year = "%y" if tag == _UTC_TIME_TAG else "%Y"
         return datetime.strptime(text.decode(), f"{year}%m%d%H%M%S%z")
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
 
 

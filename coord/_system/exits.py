@@ -22,7 +22,7 @@ def identity(pid: int) -> str | None:
                 boot_id = boot.read().decode().strip()
                 namespace = os.stat("/proc/self/ns/pid").st_ino
                 return f"{boot_id}/{namespace}/{pid}/{started}"
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return None
     else:
         return None

@@ -284,6 +284,6 @@ async def _has_users(client: aio.Client, options: Mapping[str, Any]) -> bool:
         wrong_login = {"user": "coord-console", "password": secrets.token_hex()}
         async with aio.Client(**{**options, **wrong_login}) as stranger:
             await stranger.auth.roles(timeout=3)
-    except (AuthenticationFailed, PermissionDenied):  # only a cluster with authentication rejects anyone
+    except AuthenticationFailed, PermissionDenied:  # only a cluster with authentication rejects anyone
         return True
     return False

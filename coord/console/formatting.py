@@ -157,7 +157,7 @@ def pretty(text: str) -> str:
 
         # Indenting a deeply nested value multiplies its size.
         return message(json.dumps(parsed, indent=2, ensure_ascii=False), 10 * len(text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

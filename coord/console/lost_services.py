@@ -54,7 +54,7 @@ class LostServices:
             return
         try:
             address = str(json.loads(stored)["address"])
-        except (ValueError, LookupError, TypeError, RecursionError):  # another program's key, and not an instance
+        except ValueError, LookupError, TypeError, RecursionError:  # another program's key, and not an instance
             return
 
         loss = Loss(Instance(service=service, id=instance_id, address=address), time=now, clean=clean)

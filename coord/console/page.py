@@ -65,7 +65,7 @@ class PageRequest:
         """The name of the requester: the cluster user, or else the OS user who runs the console."""
         try:
             return f"{self.client.user or getpass.getuser()} (console)"
-        except (KeyError, OSError):  # the user ID has no name, as in some containers
+        except KeyError, OSError:  # the user ID has no name, as in some containers
             return "console"
 
     @property

@@ -18,7 +18,7 @@ QUESTIONS = """\
   5. Which processes have the new configuration, and which rejected it?"""
 
 
-def start(stack: ExitStack, *command: str) -> "subprocess.Popen[bytes]":
+def start(stack: ExitStack, *command: str) -> subprocess.Popen[bytes]:
     """Start a process that ends with this one."""
     process = stack.enter_context(subprocess.Popen(command))
     stack.callback(process.send_signal, signal.SIGCONT)

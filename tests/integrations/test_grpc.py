@@ -157,7 +157,7 @@ async def test_an_instance_that_hangs_is_ejected_however_it_is_called(coord_clie
             if style == "future":
                 return await asyncio.to_thread(orders.unary_unary(CHECK).future(b"", timeout=0.2).result)
             return await asyncio.to_thread(list, orders.unary_stream(CHECK)(b"", timeout=0.2))
-        except (grpc.RpcError, TimeoutError):
+        except grpc.RpcError, TimeoutError:
             return False
 
     end = threading.Event()

@@ -50,7 +50,7 @@ class Fleet:
                 if b"/slow" in request:
                     await asyncio.to_thread(self.go_on.wait, 60)
                 writer.write(b"ok")
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             self.open -= 1

@@ -71,7 +71,7 @@ class Handover:
         settings = self._settings()
         try:
             pickle.dumps(settings.get("password"))
-        except (pickle.PicklingError, AttributeError, TypeError):
+        except pickle.PicklingError, AttributeError, TypeError:
             settings["password"] = missing_password  # a worker that does not use coord must still start
         return self._adopt, (settings,)
 

@@ -134,7 +134,7 @@ def _client(options: Options) -> Iterator[Client]:
     client = options.connect()
     try:
         yield client
-    except (CallTimeout, OutcomeUnknown, Unavailable):
+    except CallTimeout, OutcomeUnknown, Unavailable:
         with suppress(CoordError):
             status = client.status()
             if not status.leader:

@@ -207,7 +207,7 @@ def _replaces_below(value: str | None) -> bool:
     """Return whether saving a value deletes the fields below it, as a deletion, a JSON object and null do."""
     try:
         return value is None or isinstance(json.loads(value), dict | None)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -222,7 +222,7 @@ class JsonWebTokens:
             if not isinstance(user, str) or type(revision) not in (int, float):
                 return None
             revision = int(revision) % 2**64  # etcd converts it to an unsigned number
-        except (self._jwt.PyJWTError, KeyError, ValueError, TypeError, OverflowError):
+        except self._jwt.PyJWTError, KeyError, ValueError, TypeError, OverflowError:
             return None
 
         # Revision 0 would exempt the token from the staleness check. etcd treats it as "no user".

@@ -221,7 +221,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
         if response.status_code in (HTTPStatus.NOT_FOUND, HTTPStatus.PRECONDITION_FAILED):
             return {}
         return dict(document["node"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise DiscoveryError(problem) from None
 
 
@@ -325,7 +325,7 @@ async def _srv_targets(discovery: Discovery, name: str) -> list[str]:
             resolver.port = server.port
             resolver.nameservers = [server.host]
         records: Any = await resolver.resolve(name, "SRV", search=True, lifetime=discovery.timeout_s)
-    except (NXDOMAIN, NoAnswer):
+    except NXDOMAIN, NoAnswer:
         return []
     except DNSException as error:
         raise NotYet(f"cannot look up {name}: {error}") from error

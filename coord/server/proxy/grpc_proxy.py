@@ -143,7 +143,7 @@ class GrpcProxy:
 
     async def _open_stream(
         self, method: Method, receive: Callable[[], Awaitable[Any]], caller: Metadata
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the responses of a stream to a member, translating the keys in both directions."""
 
         async def next_request() -> Any:

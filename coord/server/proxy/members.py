@@ -243,7 +243,7 @@ class Members:
 
     async def stream(
         self, method: Method, receive: Callable[[], Awaitable[Any]], metadata: Metadata
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the responses of a stream. `receive` returns its requests, and None after the last one.
 
         Raises:

@@ -25,7 +25,7 @@ from coord.server.proxy.members import MEMBER_LOST, Metadata
 from coord.server.transport.handler_table import CallStream
 from coord.server.watch.stream import INVALID_ID
 
-type OpenStream = Callable[[Callable[[], Awaitable[Any]], Metadata], AsyncGenerator[WatchResponse, None]]
+type OpenStream = Callable[[Callable[[], Awaitable[Any]], Metadata], AsyncGenerator[WatchResponse]]
 """Opens a watch stream to a member; see `coord.server.proxy.members.Members.stream`."""
 
 QUEUE_BYTES = 16 * 1024 * 1024

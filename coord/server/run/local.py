@@ -105,7 +105,7 @@ class LocalServerFiles:
         """Return whether ``data.lock`` is still the file that this process has locked."""
         try:
             return os.path.samestat(os.fstat(self._lock), (self._directory / "data.lock").stat())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def release_if_idle(self, server: Server) -> bool:

@@ -62,7 +62,7 @@ def _next_value(text: str, position: int) -> tuple[Any, int] | None:
 
     try:
         return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -58,7 +58,7 @@ def secure_server(server_kind: str, authority: Authority, client_tls: Tls) -> It
 def is_ready(client: Client) -> bool:
     try:
         client.get("ready?")
-    except (Unavailable, CallTimeout):
+    except Unavailable, CallTimeout:
         return False
     return True
 

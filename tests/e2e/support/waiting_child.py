@@ -74,7 +74,7 @@ def wait_until_interrupted(api: str, endpoint: str, name: str) -> None:
         old_leases = set(await resolve(client.lease.list()))
         try:
             await wait(client)
-        except (KeyboardInterrupt, asyncio.CancelledError):
+        except KeyboardInterrupt, asyncio.CancelledError:
             deadline = time.monotonic() + CLEANUP_SECONDS
             while (left := await leased_keys(client, old_leases)) and time.monotonic() < deadline:
                 await sleep(0.05)

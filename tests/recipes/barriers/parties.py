@@ -14,7 +14,7 @@ WAITS = "waits"
 
 
 @types.coroutine
-def _suspend() -> Generator[None, None, None]:
+def _suspend() -> Generator[None]:
     yield
 
 

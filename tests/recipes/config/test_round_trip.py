@@ -95,7 +95,7 @@ def test_an_ambiguous_value_is_refused_or_read_back_equal(model: Any, value: Any
     """
     try:
         current = read_back(model, {"value": value})
-    except (UsageError, ConfigInvalid):
+    except UsageError, ConfigInvalid:
         assert not isinstance(value, str)
     else:
         assert dict(current)["value"] == value

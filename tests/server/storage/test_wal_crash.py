@@ -155,7 +155,7 @@ def test_a_flipped_bit_never_causes_silent_loss(tmp_path: Path) -> None:
             path.write_bytes(damaged)
             try:
                 found = read_log(RealFiles(), tmp_path, segment_size=2048).entries
-            except (WalCorrupted, UnsupportedFormat):
+            except WalCorrupted, UnsupportedFormat:
                 refused += 1
             else:
                 assert found == written, f"bit flipped at {position} of {path.name}"

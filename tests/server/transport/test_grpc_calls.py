@@ -147,7 +147,7 @@ async def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
     """The handler starts endless work that runs in steps. A cancelled call or a lost connection must close it."""
     given_up: list[str] = []
 
-    def work() -> Generator[int, None, None]:
+    def work() -> Generator[int]:
         try:
             while True:
                 yield 1

@@ -306,7 +306,7 @@ class Clients:
                         call.connection.transport.pause_reading()
                         await asyncio.sleep(self._random.uniform(0, 1.5))
                         call.connection.transport.resume_reading()
-        except (Refused, TimeoutError):
+        except Refused, TimeoutError:
             return 0
         finally:
             await channel.close()

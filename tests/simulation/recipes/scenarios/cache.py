@@ -109,7 +109,7 @@ class CacheScenario(Scenario):
             try:
                 for request in self._requests():
                     revision = (await backend.txn(request, deadline=backend.now() + 5)).header.revision
-            except (OutcomeUnknown, Unavailable, CallTimeout):
+            except OutcomeUnknown, Unavailable, CallTimeout:
                 self.timeouts += 1
             else:
                 if follower is not None:

@@ -114,7 +114,7 @@ class OutcomeScenario(QueueScenario):
                 continue
             try:
                 await call(client, queue, names[choose(len(names))])
-            except (CallTimeout, OutcomeUnknown, WaitTimeout):
+            except CallTimeout, OutcomeUnknown, WaitTimeout:
                 self.timeouts += 1
 
     async def _wait(self, client: SimClient, queue: AsyncQueue[Any], name: str) -> None:

@@ -141,7 +141,7 @@ class StmScenario(Scenario):
             self.entered.append(await runner.execute(backend.now() + shape.limit))
         except OutcomeUnknown:
             self.timeouts += 1
-        except (TxnConflict, CallTimeout):
+        except TxnConflict, CallTimeout:
             self.timeouts += 1
             self._undone.add(mark)
         else:
@@ -152,7 +152,7 @@ class StmScenario(Scenario):
         for _ in range(self.shape.transactions * 2):
             try:
                 await client.backend.txn(Txn(then=(Delete(FLAG),)), deadline=client.backend.now() + 1)
-            except (OutcomeUnknown, CallTimeout, Unavailable):
+            except OutcomeUnknown, CallTimeout, Unavailable:
                 self.timeouts += 1
             await client.backend.sleep(until=client.backend.now() + 0.5)
 
