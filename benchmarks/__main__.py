@@ -1,7 +1,5 @@
 """Compare coord with etcd and with other locks, and update docs/performance.md. The machine must be idle."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

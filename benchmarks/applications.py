@@ -3,8 +3,6 @@
 Each runs in a child process. A suite calls its methods, and waits for the events that its subscriptions report.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

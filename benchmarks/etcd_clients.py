@@ -7,8 +7,6 @@ This module runs in each client's own environment, so it imports only the standa
 client is used as its README or its docstrings show, with one client object for all calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import statistics

@@ -4,8 +4,6 @@ etcd visits the deleted keys of finished jobs until they are compacted. It compa
 before a compaction it has the jobs of two periods. The run lasts beyond that peak.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Measurements in alternating rounds. A measurement that fails is recorded and does not affect the others."""
 
-from __future__ import annotations
-
 import statistics
 import time
 import traceback

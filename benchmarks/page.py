@@ -3,8 +3,6 @@
 Each suite has a table in one of these files, between ``<!-- NAME -->`` and ``<!-- /NAME -->``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The plots in docs/assets. They have a transparent background and are readable in light and dark themes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

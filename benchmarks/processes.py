@@ -1,7 +1,5 @@
 """Child processes that exchange messages with the benchmark."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections.abc import Callable

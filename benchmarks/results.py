@@ -1,7 +1,5 @@
 """The saved results: for each suite, the value of every round and the environment of its latest run."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

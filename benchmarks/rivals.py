@@ -1,7 +1,5 @@
 """The locks under comparison. Optional libraries are imported on use, so that a missing one affects only its lock."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

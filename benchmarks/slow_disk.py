@@ -1,7 +1,5 @@
 """Measures how long the disk takes to sync, and simulates a slower one by preloading slow_disk.c into a server."""
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import subprocess

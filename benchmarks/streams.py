@@ -3,8 +3,6 @@
 grpcio spends more CPU time on a message than the servers do, so it would measure the client instead of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, closing

@@ -4,8 +4,6 @@ A test compares the code with that file, so the API changes only when you run ``
 the result. The modules are parsed, not imported: the listing does not depend on any framework.
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Take screenshots of every console page in light, dark and narrow variants: ``nox -s screenshots``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Literal

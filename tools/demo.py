@@ -4,8 +4,6 @@ Each child process runs a few lines of typical user code. This script starts the
 explains the result. It fails if a guarantee is violated.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

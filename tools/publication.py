@@ -6,8 +6,6 @@
     python -m tools.publication builds          the description in dist/, and the site in build/site
 """
 
-from __future__ import annotations
-
 import html
 import re
 import runpy

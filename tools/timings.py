@@ -4,8 +4,6 @@ The folder has two files for each stage of the run. ``STAGE.json`` is nox's repo
 and the name of each test, which tests/conftest.py writes.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """coord's client compared with Python's other etcd clients, on the same etcd."""
 
-from __future__ import annotations
-
 import select
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 With many contenders, each waits so long that a delay at the start of a wait does not show. With few, it idles the lock.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 

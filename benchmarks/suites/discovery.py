@@ -1,7 +1,5 @@
 """Discovery, configuration and elections on both servers, compared with kazoo on ZooKeeper."""
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The workloads are those of the suites `locks`, `recipes` and `queues`. Every ser
 delay, and the rounds alternate between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial

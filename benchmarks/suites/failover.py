@@ -1,7 +1,5 @@
 """The time until writes resume after the leader of a three-member cluster is killed, compared with etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """The longest gap that an application sees when the member that it uses fails or stops leading."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

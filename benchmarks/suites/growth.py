@@ -1,7 +1,5 @@
 """How the CPU time of an operation grows with the number of waiters, instances, fields, jobs or keys."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 Processes compare their readings of `time.monotonic`, which is the same clock for all of them.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import time

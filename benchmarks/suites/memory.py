@@ -1,7 +1,5 @@
 """The memory use and restart time of one member with a million keys, compared with etcd."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import deque

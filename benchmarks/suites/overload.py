@@ -1,7 +1,5 @@
 """The share of time that a lock and a semaphore are in use while far more callers ask than they can serve."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

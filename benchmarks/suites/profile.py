@@ -1,7 +1,5 @@
 """Where the leader spends its CPU time in each workload."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

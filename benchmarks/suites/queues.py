@@ -1,7 +1,5 @@
 """One asyncio worker with an empty handler, compared with other job libraries. Every store syncs every write."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import statistics

@@ -1,7 +1,5 @@
 """Queues, counters, rate limits and locks with up to 32 processes, compared with the same work in PostgreSQL."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """10,000 watchers, and 100,000 leases across a leader change, on three members, compared with etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Throughput and latency compared with etcd, measured with etcd's own benchmark tool."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A keeper driven by the test, which advances the clock and responds to each request."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -11,8 +11,6 @@ often the keeper was woken. `deletions_during(driver, seconds)` lets the keeper 
 sends.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import weakref

@@ -5,8 +5,6 @@ that a request of that kind is pending and returns it, and `answer` gives it a r
 the keeper has no more work. A declared key, such as a registration, makes it request a lease.
 """
 
-from __future__ import annotations
-
 from coord._backend.renewal import Phase
 from coord.errors import AuthenticationFailed
 from tests.backend.keeper_driver import Grant, ManualDriver, Revoke

@@ -4,8 +4,6 @@
 The simulations of the registry and the party combine such puts with other faults.
 """
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

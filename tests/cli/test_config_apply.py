@@ -3,8 +3,6 @@
 `apply(text)` applies a YAML document to /app/, and `running` is a process that reads `Settings` from there.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 A running process reads `Settings` from /app/. It has no field "former", which could be the old name of a password.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from functools import partial

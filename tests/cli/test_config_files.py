@@ -1,7 +1,5 @@
 """A random document survives ``apply``, ``export`` and ``file=``."""
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import redirect_stdout

@@ -4,8 +4,6 @@
 ASCII on Linux. The server has a lock, a service and a setting with that name.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The help pages are the same with every supported version of click. `nox -s oldest` runs this with the oldest."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """``coord lease`` on a cluster that several applications share."""
 
-from __future__ import annotations
-
 import pytest
 
 import coord

@@ -4,8 +4,6 @@
 `cli(*words)` runs a command, and returns its exit code, standard output and standard error.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

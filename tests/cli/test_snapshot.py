@@ -1,7 +1,5 @@
 """``coord snapshot`` with an embedded server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 `run(line)` runs a `coord` command against `store`, which has the keys a, m and z.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path

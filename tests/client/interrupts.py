@@ -4,8 +4,6 @@
 handler before that instruction, as the interpreter would do after a signal.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

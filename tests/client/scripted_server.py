@@ -1,7 +1,5 @@
 """A scriptable HTTP/2 server, built on a third-party library."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

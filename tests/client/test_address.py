@@ -1,7 +1,5 @@
 """Parsing URLs."""
 
-from __future__ import annotations
-
 import traceback
 from typing import Any
 

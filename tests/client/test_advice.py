@@ -1,7 +1,5 @@
 """The errors and warnings that a new user is most likely to meet name their cause, or say what to do."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import closing

@@ -5,8 +5,6 @@ not retry such a call if it may have been applied. A call is `linearizable` if t
 to be current, which the client relies on to detect a restored cluster.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@
 its first call, so the addresses need not exist.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 from pathlib import Path

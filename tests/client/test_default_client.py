@@ -7,8 +7,6 @@ Each `connect("memory://")` starts a new, empty server in this process. `stored(
 client of the running loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

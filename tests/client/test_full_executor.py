@@ -1,7 +1,5 @@
 """The short calls of an asyncio client do not wait while the application fills the default executor."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Following the history of a namespace that has many application keys."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -4,8 +4,6 @@ The keeper does a client's background work, such as renewing leases. It marks th
 shows as `silent`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """An application that sets up structlog as the reference shows receives the fields of coord's messages."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

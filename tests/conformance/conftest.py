@@ -1,7 +1,5 @@
 """Conformance suite fixtures, and the summary of what was compared on which server."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any

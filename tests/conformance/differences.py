@@ -5,8 +5,6 @@ this table (the ``expected`` fixture), which ``pytest -v`` prints at the end of 
 would crash a server. Tests that send them are marked ``unsafe``.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 CRASH = sentinel("CRASH")

@@ -1,7 +1,5 @@
 """Seeded random requests over a small key space, so that they interact as much as possible."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

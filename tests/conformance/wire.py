@@ -3,8 +3,6 @@
 Only the message classes and method paths come from coord, so the suite tests those along with the servers.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@
 the acquisition, which `[1:]` skips.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The first cancellation comes from `asyncio.run`, and the second from a `TaskGroup`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Coroutine

@@ -6,8 +6,6 @@ the hooks that run before and after a fork, without forking. `Caller` is a threa
 begun, and ends it when `leave` is set.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

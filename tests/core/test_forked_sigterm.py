@@ -1,7 +1,5 @@
 """A forked child does not inherit coord's SIGTERM handler, because process pools rely on that signal to kill it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

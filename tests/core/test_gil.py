@@ -1,7 +1,5 @@
 """Clients and servers refuse to run without the GIL."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Logging the application's exceptions."""
 
-from __future__ import annotations
-
 import pytest
 
 from coord._core.logs import SafeLogger

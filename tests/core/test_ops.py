@@ -1,7 +1,5 @@
 """The functions of `coord.ops`."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

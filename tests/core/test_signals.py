@@ -5,8 +5,6 @@ place of the default handler, `SIG_DFL`, which the `sigterm` fixture sets before
 their own process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

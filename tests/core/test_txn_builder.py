@@ -1,7 +1,5 @@
 """The transaction builder."""
 
-from __future__ import annotations
-
 import pytest
 
 from coord import ops

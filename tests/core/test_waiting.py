@@ -1,7 +1,5 @@
 """A wait in a thread or asyncio task returns on a post or a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -9,8 +9,6 @@ would abort the rest. Output goes to `.etcd/suites/TEST/output`. The exit code i
 `FAILING` fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

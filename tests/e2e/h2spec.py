@@ -1,7 +1,5 @@
 """Runs h2spec on the bundled server (``nox -s h2spec``), and fails unless exactly the expected cases fail."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from xml.etree import ElementTree

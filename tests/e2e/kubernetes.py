@@ -7,8 +7,6 @@ the leader fails. Throughput and pauses depend on the machine, so they are only 
 kube-apiserver is built with Go from the modules that `tests/etcd/kubernetes` pins. The rest takes about a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A write that times out, and reaches the server after later ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ In the addresses of `REDACTED`, each part of a password is "S3CRET". The other t
 address in Prometheus' targets, and in the console.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

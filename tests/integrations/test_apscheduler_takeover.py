@@ -3,8 +3,6 @@
 The fixtures and the job `record` are those of `test_apscheduler`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pkgutil

@@ -5,8 +5,6 @@ loop. It returns the seconds to sleep, which is 0 after it has sent a task. `Rec
 `sent` instead of sending them. Revoking all leases simulates the leader's death.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

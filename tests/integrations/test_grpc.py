@@ -6,8 +6,6 @@ yields its address. It offers the health check `CHECK`, which calls `ready` and 
 code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -4,8 +4,6 @@ A `Fleet` starts and registers instances of "orders", each of which responds wit
 and runs a test with both kinds of channel. It returns the ID of the instance that responded.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ The table has a cell for each HTTP library, kind of body, method and scenario. T
 by its address, decides which bytes are right, and what may happen if there is no other instance to try.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

@@ -4,8 +4,6 @@ All HTTP libraries share `Services` and `AsyncServices`, which these tests use d
 matter. `attempts("orders")` is the first step of a request. Nothing listens at `ADDRESS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """The httpx transport keeps its connections to many instances, and closes those to instances that have left."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import ExitStack, contextmanager

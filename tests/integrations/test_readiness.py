@@ -10,8 +10,6 @@ requests `/ready` and returns the status and the body, and `worker.status()` onl
 the number of background failures in the body.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

@@ -1,7 +1,5 @@
 """An HTTP server that stores uploads, and fails at a chosen point of its first request."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from typing import Self

@@ -1,7 +1,5 @@
 """Clients on the in-process backend, which differ in how they run background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Fault injection for recipes that run on the in-process backend."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -8,8 +8,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

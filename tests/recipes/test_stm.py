@@ -12,8 +12,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
   applies that write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -13,8 +13,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
   applies that write. `then=` runs before the client can retry.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import threading

@@ -1,7 +1,5 @@
 """A cluster of three in-process servers whose election timeout never expires."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing

@@ -4,8 +4,6 @@
 client port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tracemalloc

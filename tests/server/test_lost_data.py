@@ -4,8 +4,6 @@
 that of one with the peer URL `url`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import shutil

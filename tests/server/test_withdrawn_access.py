@@ -5,8 +5,6 @@ write below app/ and unused/. `command` applies a change as root. `Waiting` open
 `outcome` lets the events happen for which they wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator

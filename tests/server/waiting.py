@@ -1,7 +1,5 @@
 """Waiting in asynchronous tests of the server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The project's own files, for the tests that read them."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import gc

@@ -1,7 +1,5 @@
 """The documentation matches the code (differences from etcd, commands), and all pages can be reached."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The reference lists the fields of log messages as the code writes them. Users' alerts depend on these names."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -3,8 +3,6 @@
 `project` is a small project that is ready to be published. Each test spoils one part of it.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

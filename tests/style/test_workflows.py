@@ -1,7 +1,5 @@
 """The GitHub workflows keep up with noxfile.py."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -9,8 +9,6 @@ A test module creates a bench for its backend (see `Bench`) and runs each scenar
 Scenarios await only backends, jobs and the bench, so they need no event loop on backends that never suspend.
 """
 
-from __future__ import annotations
-
 from tests.support import backend_scenarios_ownership as backend_scenarios_ownership
 from tests.support.backend_scenarios import SCENARIOS, Bench, Job, Scenario
 

@@ -3,8 +3,6 @@
 Each function takes two clients, or two backends without a network, and prepares a call that blocks on the first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -16,8 +16,6 @@ awaits only the functions at the end of this module, which never suspend unless 
     run_with_client("blocking", work, endpoint)
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -1,7 +1,5 @@
 """Lowers the limits on a client's callers, so that a handful of them is a crowd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

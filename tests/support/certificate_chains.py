@@ -1,7 +1,5 @@
 """Valid and invalid certificate chains, and whether coord and etcd accept them. See docs/operations/security.md."""
 
-from __future__ import annotations
-
 import ssl
 import subprocess
 from collections.abc import Sequence

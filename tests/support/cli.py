@@ -1,7 +1,5 @@
 """Runs the `coord` command inside the test's process."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

@@ -1,7 +1,5 @@
 """Waits for what an open configuration publishes in the background."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

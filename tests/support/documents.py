@@ -1,7 +1,5 @@
 """The Python programs in the documentation, and how tests run them."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

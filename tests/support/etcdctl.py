@@ -1,7 +1,5 @@
 """A wrapper for running etcdctl in tests."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

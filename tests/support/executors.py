@@ -1,7 +1,5 @@
 """Keeps the default executor of the running event loop busy, as the application's own calls can."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A bundled cluster with the interface of a single server, whose members are killed and restarted during tests."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import shutil

@@ -8,8 +8,6 @@ API server, which takes minutes to build; only `nox -s kubernetes` needs it. `te
     python -m tests.support.golang 3.7 3.6      # builds these releases now
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Listing what a test has left in the store."""
 
-from __future__ import annotations
-
 import coord
 from coord._core.process_key import PROCESSES
 

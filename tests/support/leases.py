@@ -1,7 +1,5 @@
 """Ends a lease, or stops its renewals, without its holder's knowledge."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A temporary MariaDB or MySQL server, depending on which of them has the first ``mysqld`` on PATH."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shutil

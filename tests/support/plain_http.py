@@ -1,7 +1,5 @@
 """Plain HTTP requests to a server's port."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http.client import HTTPConnection
 

@@ -1,7 +1,5 @@
 """A temporary PostgreSQL server."""
 
-from __future__ import annotations
-
 import glob
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Stores the process keys of imaginary processes that report problems."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

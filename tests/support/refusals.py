@@ -3,8 +3,6 @@
 That is how a rejected certificate looks at first: only new connections are refused.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

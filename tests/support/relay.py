@@ -1,7 +1,5 @@
 """A gRPC relay that withholds a request and reports a change of leader, as a member of etcd does in a failover."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

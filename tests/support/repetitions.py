@@ -4,8 +4,6 @@ Each promise must keep a test in `.ci/run`, so the comments say what remains the
 `sim`, `e2e(faults)`, `e2e(process)` and `e2e(slow)`.
 """
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 
 REPETITIONS = {

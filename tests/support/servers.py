@@ -9,8 +9,6 @@ etcd 3.5 and newer are built with Go (`tests/support/golang.py`); 3.4 comes from
 `ServerMissing`, and the fixtures in `tests/conftest.py` then skip the test, or fail it in CI.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Keeps the settings of the developer's shell away from the tests: its cluster, proxy, colors and width."""
 
-from __future__ import annotations
-
 import os
 
 _CLUSTER_PREFIXES = ("COORD_", "ETCD_", "ETCDCTL_")

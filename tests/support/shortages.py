@@ -1,7 +1,5 @@
 """Real shortages of threads and file descriptors, which affect the whole process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

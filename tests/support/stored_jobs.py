@@ -1,7 +1,5 @@
 """Fills a store with many keys or jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 

@@ -5,8 +5,6 @@ failure is excused and the test runs again. Recipes must find out what became of
 failure.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

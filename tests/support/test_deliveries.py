@@ -5,8 +5,6 @@ watcher received from that start revision. A `Response` has the revision of its 
 changes is a progress notification (a bookmark). `faults` yields a message for each broken promise.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.load.deliveries import Change, Received, Response, Written, faults, lost, out_of_turn

@@ -5,8 +5,6 @@ linearizable if each call can take effect at one instant between its two times, 
 write. A write that ends at FOREVER got no response: it may take effect at any later time, or never.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.support.registers import FOREVER, Call, is_linearizable

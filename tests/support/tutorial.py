@@ -1,7 +1,5 @@
 """Follows the tutorial like a reader: saves its files, runs its commands, and waits for the documented output."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

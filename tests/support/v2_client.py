@@ -6,8 +6,6 @@ Both servers get the same requests. Status, headers and body must match exactly,
 cluster ID and timestamps. Listings that etcd returns in random order are sorted first.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Helpers that wait for other threads and the server without fixed sleeps."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

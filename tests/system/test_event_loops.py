@@ -1,7 +1,5 @@
 """The server's choice of an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -6,8 +6,6 @@ while it listens. A client sends the first secret, and sends its request only af
 client's process ID has arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The process at the other end of a TCP connection is found in psutil's socket table, on macOS and Windows."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@
 if a registered socket is ready.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A namespace is a prefix that the client adds to the keys of requests and removes from those of responses.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

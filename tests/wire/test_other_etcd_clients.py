@@ -4,8 +4,6 @@ All packages in a process share one protobuf name registry. etcd3, aetcd, etcetr
 importing two of them fails with "duplicate symbol". Our messages use separate packages.
 """
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 

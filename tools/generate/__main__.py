@@ -1,7 +1,5 @@
 """Writes the generated modules. With ``--check`` it only lists the outdated ones, and fails if there are any."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -11,8 +11,6 @@ Where the two must differ further, both are handwritten in the source module, su
 `BlockGuard`, and nothing is generated for them. Type checkers catch a missing or redundant ``run_async``.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Derives `coord.aio` and `coord.types` from `coord`, and the table from which all three import their names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parsed modules of coord. The generator never imports them, so it also works while generated code is broken."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable
 from functools import cache

@@ -7,8 +7,6 @@ cluster 1 in term 2. It raises `ClusterReset` if the detector concludes that the
 request was sent, which is the current one unless `sent` is given.
 """
 
-from __future__ import annotations
-
 import threading
 
 import pytest

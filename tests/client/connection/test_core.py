@@ -7,8 +7,6 @@ The `outage` fixture is a `Core` for a:1 and b:1 with a manual clock. Its `fail`
 refused. An outage is logged once calls have failed for 3 s without any response.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord._client.address import Endpoint

@@ -8,8 +8,6 @@ REST_LIMIT (1 s), and jitter shortens it by up to half. The set passed as `avoid
 call has already tried.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The server and the client disagree on the password. `tests/e2e/client/test_late_renewal.py` has the loops."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterator
 from pathlib import Path

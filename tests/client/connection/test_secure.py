@@ -4,8 +4,6 @@
 `authority` is a private CA. Its `issue(name)` returns the files of a new certificate and its key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -12,8 +12,6 @@ response arrives late, the member counts as overloaded, and gets 1 s for later c
 waited at each search.
 """
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 from typing import Any

@@ -8,8 +8,6 @@ The interval between checks begins at STEP (0.25 s), and grows to 2 s while call
 second without a slow call.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -7,8 +7,6 @@ slow.test until `names.release` is set.
 `Address.look(box)` returns the resolved addresses, or None while the lookup is running. It wakes `box` at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -9,8 +9,6 @@ connection is `exhausted` if it can take no new calls. HTTP/2's flow control let
 server widens the "window", of which the connection and each stream have one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import h2.config

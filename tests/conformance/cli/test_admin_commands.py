@@ -4,8 +4,6 @@
 failed, and 2 if it was used incorrectly.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -5,8 +5,6 @@
 `run(environment, *words)` runs `coord` as a child process in that namespace, and asserts that it succeeds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

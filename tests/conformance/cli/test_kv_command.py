@@ -1,7 +1,5 @@
 """`coord put` stores what was typed, byte for byte, as etcdctl does."""
 
-from __future__ import annotations
-
 import pytest
 
 import coord

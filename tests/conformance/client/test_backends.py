@@ -1,7 +1,5 @@
 """The backend contract for the blocking and asyncio clients, against every server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -7,8 +7,6 @@ both.
 credentials of its administrator, and the user "reader" (password "r") may only read below r/.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -6,8 +6,6 @@ both.
 `client` is a client of that API, in a namespace of the test's own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

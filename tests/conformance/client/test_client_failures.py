@@ -8,8 +8,6 @@ connections stay open but get no response. `dead_port` refuses connections, and 
 responds. A server's `target` is its host and port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -7,8 +7,6 @@ both.
 and `client_tls` is a valid client configuration.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing

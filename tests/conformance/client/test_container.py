@@ -1,7 +1,5 @@
 """The fixtures that run a user's tests against etcd in a container. Skipped if no container engine is running."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

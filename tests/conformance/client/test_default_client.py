@@ -3,8 +3,6 @@
 A keeper is the thread that renews a client's leases, so counting keepers counts the open clients that have a lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

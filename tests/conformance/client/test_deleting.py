@@ -1,7 +1,5 @@
 """The result of a deletion tells which of several claimants has removed a key."""
 
-from __future__ import annotations
-
 import coord
 
 

@@ -4,8 +4,6 @@
 namespace, except those that name processes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

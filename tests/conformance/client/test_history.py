@@ -9,8 +9,6 @@ host and PID under its lease, so that the history can name the process; `named_l
 to an exclusive lock, and possibly several to a read/write lock or a semaphore.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

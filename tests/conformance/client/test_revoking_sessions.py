@@ -6,8 +6,6 @@ A session is a lease that the client renews. A client's locks with the same TTL 
 on another lease.
 """
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """A reader of `watch.events()` loses no event, even if it leaves its loop, or the server compacts its history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The responses of a server and of the state machine to a request, in a form in which they can be compared."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -11,8 +11,6 @@ values in base64: FOO is "foo" and BAR is "bar". `server.target` is the server's
 gRPC's, such as 3 for INVALID_ARGUMENT.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -6,8 +6,6 @@ Where servers differ, `expected(case)` is this server's entry in the table in di
 and the learner has received it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

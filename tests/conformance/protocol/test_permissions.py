@@ -10,8 +10,6 @@ In a row, `who` selects the callers that may make the call (see ALLOWED_CALLERS)
 `answer` is the status that those callers get. All others must be refused.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@ Where servers differ, `expected(case)` is this server's entry in the table in di
 `machine` is the bundled server's state machine, called directly in this process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

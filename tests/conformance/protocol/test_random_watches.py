@@ -6,8 +6,6 @@ Where servers differ, `expected(case)` is this server's entry in the table in di
 "theirs" is what the server delivers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

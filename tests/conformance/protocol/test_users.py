@@ -8,8 +8,6 @@ successful ones of the first, which turns authentication on with the user "root"
 returns the metadata entry with a token.
 """
 
-from __future__ import annotations
-
 import os
 from base64 import b64encode
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `crowded` is the asyncio client of those tasks, and `other` is a blocking client in the same namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -5,8 +5,6 @@ starts a thread and returns a function that waits for its result. `stored(client
 except those that name processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from functools import partial

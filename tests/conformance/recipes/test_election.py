@@ -6,8 +6,6 @@ starts a thread and returns a function that waits for its result.
 `observer.reported` lists the leader's value after each change in the election "cron", with None for no leader.
 """
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Callable, Iterator

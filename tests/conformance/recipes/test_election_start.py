@@ -4,8 +4,6 @@ Unless leadership is lost, the rival has to wait for `on_ended`. The TTL is long
 hand over too late. tests/e2e/client/test_background_block.py has the endings that need a process, such as SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

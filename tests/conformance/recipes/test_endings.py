@@ -3,8 +3,6 @@
 Nobody else can own while the key exists. The TTL is longer than `PATIENCE`, so an expiry would free it too late.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

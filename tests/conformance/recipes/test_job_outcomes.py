@@ -8,8 +8,6 @@ and returns a function that waits for its result.
 it ended and why. ENDINGS has each way to end a job, with the outcome that a waiter must get.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@
 starts a thread and returns a function that waits for its result.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from contextlib import ExitStack

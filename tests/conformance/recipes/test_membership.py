@@ -7,8 +7,6 @@ except those that name processes.
 `take(events, n)` waits for a monitor's next n events, and returns the kind and the member's ID of each.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

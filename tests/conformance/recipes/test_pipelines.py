@@ -4,8 +4,6 @@
 namespace. Releasing a job without an outcome leaves it as a crash does.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 

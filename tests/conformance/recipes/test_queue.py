@@ -7,8 +7,6 @@ starts a thread and returns a function that waits for its result.
 largest number of jobs that were claimed in one transaction.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

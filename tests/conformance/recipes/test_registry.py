@@ -6,8 +6,6 @@ lists the keys in the namespace, except those that name processes.
 A `Listener` collects the changes of a service in a thread, and `assert_received` waits until they equal the given ones.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `client` is connected to a shared server, in a namespace of the test's own.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """A call without a timeout raises instead of waiting for a key that its own block or function keeps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing

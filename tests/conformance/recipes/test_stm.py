@@ -4,8 +4,6 @@
 starts a thread and returns a function that waits for its result.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -8,8 +8,6 @@ event, so no test waits for its timeout of 60 seconds. CONFLICTS has pairs of a 
 other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

@@ -3,8 +3,6 @@
 Each script starts `sleep` as its job or daemon, and writes that process's ID to the file "$0".
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`coord defrag` in a cluster with a learner, and on etcd, whose leader renews no lease while it is defragmented."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

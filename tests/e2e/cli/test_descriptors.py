@@ -1,7 +1,5 @@
 """A wrapped command inherits the file descriptors that the shell has opened, and none of coord's own."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from pathlib import Path

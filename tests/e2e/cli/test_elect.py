@@ -4,8 +4,6 @@
 it only listens, and prints those of each leader. `wait_for(text)` waits for a line of output that contains the text.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 

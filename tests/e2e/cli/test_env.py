@@ -8,8 +8,6 @@ prints DB_URL, and on SIGTERM prints "ended" and exits with 3. STOPS_SLOWLY prin
 exits with the number of the second.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

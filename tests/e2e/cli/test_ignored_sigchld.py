@@ -1,7 +1,5 @@
 """coord learns the exit codes of its children, even if it inherits an ignored SIGCHLD from its parent."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``coord register`` while its health check fails."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

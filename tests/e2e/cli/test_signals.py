@@ -4,8 +4,6 @@ Each command ends in a "step" of `tree_program`, which writes to the file `outco
 that it has "finished". test_lock.py covers Ctrl-C in a terminal.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

@@ -1,7 +1,5 @@
 """`coord snapshot save --stale` chooses the endpoint with the newest data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

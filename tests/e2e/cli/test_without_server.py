@@ -4,8 +4,6 @@
 error exits with 2, and any other error with 1.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The processes of test_signals.py. The first argument selects a role; none needs more than the standard library."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

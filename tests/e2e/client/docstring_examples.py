@@ -1,7 +1,5 @@
 """Finds and runs the examples in the docstrings of the recipes."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

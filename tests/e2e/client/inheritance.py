@@ -1,7 +1,5 @@
 """Runs a program whose child processes try to acquire the lock that it holds."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

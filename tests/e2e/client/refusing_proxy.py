@@ -1,7 +1,5 @@
 """A gRPC proxy that prolongs the refusals which etcd gives only for a moment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """Restores an etcd server from a snapshot."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

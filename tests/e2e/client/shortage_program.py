@@ -4,8 +4,6 @@ Each kind is a generator with a client of its own. It starts the work and yields
 something to do, and yields. Afterwards it asserts that the work goes on. The shortage lasts until FOLDER/over exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -3,8 +3,6 @@
 Each test runs one coroutine function of a program, which sends itself the signal, and prints what it has completed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """SIGTERM stops a web server in which a leader and a queue worker are running."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calls to a real three-member cluster that changes its leader or loses its majority."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from uuid import uuid4
 

@@ -4,8 +4,6 @@
 lists what `on_change` has received, and `writer` is a configuration of another client.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -4,8 +4,6 @@ The first call lasts until the test creates the file "proceed". Each worker keep
 to a file of its own. No worker reads `current`, which would subscribe it even without `after_fork`.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

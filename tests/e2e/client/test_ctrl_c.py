@@ -1,7 +1,5 @@
 """Ctrl-C during any wait of any recipe terminates the process promptly and cleans up its keys and leases."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Clients correctly detect whether a restarted server has lost its data."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

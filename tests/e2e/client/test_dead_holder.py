@@ -8,8 +8,6 @@ is 600 s by default, so a lock that becomes free during a test was revoked, and 
 prefix)` returns whether such a key is left after the server has handled all exits so far.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -8,8 +8,6 @@ The restore brings the released keys back, with their old tokens. `fences(*recip
 fencing tokens, which must still be higher than any that was given out before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

@@ -3,8 +3,6 @@
 Each test runs the program that is defined above it, in a new process.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

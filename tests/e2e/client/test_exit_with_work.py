@@ -3,8 +3,6 @@
 The module docstring of `coord._client.background` lists the steps of such a shutdown.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 `run(program)` runs a program in a new process, and fails unless that exits with 0 in time.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -6,8 +6,6 @@ asserts that this raised nothing. A process that hangs is ended by an alarm, so 
 assertion too.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each program runs after PRELUDE, which registers four instances of "orders". `in
 the function returns in a forked child.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A process is suspended for longer than its TTL and resumes believing that it still holds a lock."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

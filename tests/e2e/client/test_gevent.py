@@ -1,7 +1,5 @@
 """Applications monkey-patched by gevent. All greenlets share one thread, which must never block."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

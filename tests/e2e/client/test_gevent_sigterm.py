@@ -1,7 +1,5 @@
 """Under gevent, SIGTERM ends a process as it does with threads. Each program sends the signal to itself."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

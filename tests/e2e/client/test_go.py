@@ -7,8 +7,6 @@ KEY REVISION" once it is the owner. "observe" prints each leader, "resolve" prin
 "serve" registers one. Sending it the line "go" makes it release what it holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

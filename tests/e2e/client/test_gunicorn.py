@@ -1,7 +1,5 @@
 """gunicorn --preload: the application is loaded, and coord used, before the workers are forked."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Child processes use the server and the namespace of their parent, however they are started."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The simulations cover late copies too, but not the client code that gives up a w
 of its writes, which a relay withholds. It pauses at its `yield` for the last late copy, and then checks the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

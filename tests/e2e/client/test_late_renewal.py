@@ -3,8 +3,6 @@
 The server restarts, which ends all connections. The leases are short, so they are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -3,8 +3,6 @@
 These tests fail if a new version of Python or uvloop installs a handler that coord does not recognize.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Leases survive a server pause during which their holders could not renew them."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

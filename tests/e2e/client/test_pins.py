@@ -1,7 +1,5 @@
 """A key that a running function pins, through a failover, an exit, a fork and the end of its event loop."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

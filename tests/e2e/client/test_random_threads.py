@@ -1,7 +1,5 @@
 """The code without mutexes, under many threads, a tiny switch interval and frequent garbage collections."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

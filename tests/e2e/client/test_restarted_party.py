@@ -4,8 +4,6 @@ These tests need a standalone server, because the local server notices that a pr
 600 seconds, so no key expires by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 

@@ -5,8 +5,6 @@ print "serving" and sleep. SERVES_UNTIL_SIGTERM registers nothing itself. It pri
 N" on SIGTERM, where N is the number of instances, and exits with 7.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """The address that `serving()` registers for a wildcard socket, with the kernel's routing table."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The example in examples/shop, started as its README says."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

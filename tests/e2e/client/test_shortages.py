@@ -1,7 +1,5 @@
 """A shortage of threads or file descriptors ends nothing for good."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import sys

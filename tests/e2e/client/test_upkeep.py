@@ -4,8 +4,6 @@ etcd refuses only the requests that are in flight at that moment. Here, `proxy` 
 of the application has met one. `client` connects through it, without a password, and `observer` connects directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -7,8 +7,6 @@ that blocks on the first client, and a `release` that ends the wait. `before_the
 its block while each has read the store but has not yet requested its watch.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

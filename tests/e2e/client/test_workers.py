@@ -5,8 +5,6 @@ how many seconds its handler sleeps, and whether it then fails. A handler that s
 "done". `grace` is how long running jobs may continue after SIGTERM.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -4,8 +4,6 @@
 operations; the schedule of the threads cannot be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import gc

@@ -1,7 +1,5 @@
 """Enables authentication on a server, with two users."""
 
-from __future__ import annotations
-
 from coord import Client
 from coord._wire import auth_pb2, methods, rpc_pb2
 from tests.support.raw_calls import raw_call

@@ -4,8 +4,6 @@
 of `fence()` need database servers, and are in tests/e2e/integrations/test_fence.py.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The asyncio leader in the election reference stops its consumer, however its term ends."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable

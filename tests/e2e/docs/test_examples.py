@@ -1,7 +1,5 @@
 """The examples in the documentation and in docstrings run unmodified."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """The site installs coord from a clone until pyproject.toml has the project's URLs, and then by its name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

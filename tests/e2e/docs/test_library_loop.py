@@ -1,7 +1,5 @@
 """The documented forms for a library's loop stop the old leader when it is cut off from the server."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

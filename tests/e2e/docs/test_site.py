@@ -4,8 +4,6 @@
 `entries()` maps dotted names to their HTML. `report` fails the test if its list of problems is not empty.
 """
 
-from __future__ import annotations
-
 import functools
 import html
 import importlib

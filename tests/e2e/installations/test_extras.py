@@ -4,8 +4,6 @@ The development environment has the latest version of every package, which hides
 versions that are too low.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 `project` is that project's directory, with the clone in coord/ and the environment in .venv/.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 A bank has one account, number 7, which starts at 0. `Bank.deposit` executes the guide's own code, which adds 10.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

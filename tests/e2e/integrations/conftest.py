@@ -6,8 +6,6 @@ Their docstrings say what they assert. ``NOT_APPLICABLE = {"holder_killed": "why
 The module's other tests are not in the table.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections import defaultdict
 from collections.abc import Iterator

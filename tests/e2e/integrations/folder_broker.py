@@ -4,8 +4,6 @@ kombu creates a message's file before writing to it. A worker that reads it in b
 and the message is lost.
 """
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 from time import monotonic_ns

@@ -4,8 +4,6 @@ The only migration creates a table, prints "migrating" and waits for a line of i
 it finishes, and it cannot run twice.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A MariaDB or MySQL server per test module, and an empty database per test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The service "orders": three instances that are called, killed and restarted."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

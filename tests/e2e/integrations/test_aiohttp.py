@@ -1,7 +1,5 @@
 """aiohttp with three uvicorn instances."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 

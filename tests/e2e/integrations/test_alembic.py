@@ -4,8 +4,6 @@
 "migrating" and then waits for a line of input. The steps and checks that Django shares are in migrating.py.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from functools import partial

@@ -4,8 +4,6 @@
 process ID of each run. `wait_for_runs` waits for more of them, and asserts that no tick has run twice.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -6,8 +6,6 @@ free. The task "sync" runs only once at a time for each user, and is retried on 
 is elected, and `SENDS` for each task.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

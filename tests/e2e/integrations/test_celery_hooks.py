@@ -1,7 +1,5 @@
 """An application's own Celery hooks open configurations, and coord's resumption in the workers does not interfere."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

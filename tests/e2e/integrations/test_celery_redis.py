@@ -3,8 +3,6 @@
 Each beat has a Redis of its own, so that one of them can lose its broker. The task "report" is due every half second.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ The view /reports/N takes the lock reports/N, in the namespace /shop/. `follow` 
 storing its process ID while it leads, and `leader` reads that ID.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from pathlib import Path

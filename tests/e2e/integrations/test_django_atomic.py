@@ -4,8 +4,6 @@ The views of `SHOP` take the lock "stock", and most of them add one to the numbe
 makes each commit wait for an advisory lock, so a test that holds it can look at coord's lock during the commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

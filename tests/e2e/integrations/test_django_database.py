@@ -4,8 +4,6 @@
 reading the current phase from a table, and print it after their own name.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from urllib.parse import urlsplit

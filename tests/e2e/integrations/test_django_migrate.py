@@ -5,8 +5,6 @@ first of two migrations prints "migrating" and then waits for a line of input. T
 are in migrating.py.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from functools import partial

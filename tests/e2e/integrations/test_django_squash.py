@@ -1,7 +1,5 @@
 """`migrate_once` has the same effects as Django's `migrate` when migrations are squashed, or none is pending."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Integrations stop using a drained service, although they keep the last instances of one that has vanished."""
 
-from __future__ import annotations
-
 import pytest
 
 import coord

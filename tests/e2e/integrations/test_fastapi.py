@@ -5,8 +5,6 @@ lists the process ID of each run. /reports/DAY takes the lock reports/DAY, and r
 worker's process ID. `drain` is how many seconds it keeps serving after it has deregistered.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

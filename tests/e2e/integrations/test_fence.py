@@ -4,8 +4,6 @@
 unless MySQL comes first on PATH. tests/integrations/test_sqlalchemy.py covers the kinds of guards.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Iterator

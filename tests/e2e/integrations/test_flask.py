@@ -4,8 +4,6 @@
 request holds it forever. Each worker registers gunicorn's address as "shop", with its process ID as metadata.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import closing

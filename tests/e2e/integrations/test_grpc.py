@@ -4,8 +4,6 @@
 the fencing token that came with the call. The four tests that all clients share are in shop.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@
 The four tests that all clients share are in shop.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import httpx2

@@ -3,8 +3,6 @@
 `notebook.run` executes a cell and asserts that it succeeds. `client` uses the same server from outside the kernel.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@
 it leads. `cluster.wait_for_leader(*pods)` waits until exactly these pods have the label; without arguments, none.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import ssl

@@ -5,8 +5,6 @@ adds, as in ``working with 7: {'stock': 7}``. After a loss it logs "lost", and t
 `logged_tokens` returns the fencing tokens of the lines in which the two agree.
 """
 
-from __future__ import annotations
-
 import re
 
 from tests.e2e.support.subprocesses import Subprocess, python

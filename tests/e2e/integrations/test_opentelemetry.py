@@ -10,8 +10,6 @@ coord creates the span "Put" when the call has ended, so it records the call's r
 That span is "ok" even then, because the program catches the error.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 

@@ -4,8 +4,6 @@
 returns the numbers that a node has.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@
 the key /app/workers is 2, an environment variable sets `level`, and an argument sets `region`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -8,8 +8,6 @@ An `Instance` is a registered HTTP server that responds with its port. A `Proxy`
 that were checked or reloaded. A `Visitor` keeps sending requests to a proxy, and records each response or error.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """requests with three uvicorn instances."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -5,8 +5,6 @@ that lock, and `writer_of` reads it. `revoke_unnoticed` ends a lease from anothe
 know immediately.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Web applications in a real gunicorn, and requests to them."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import signal

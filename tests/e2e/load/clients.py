@@ -1,7 +1,5 @@
 """Clients that use a cluster under faults and record its responses."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

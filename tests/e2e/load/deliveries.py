@@ -3,8 +3,6 @@
 Source: etcd.io/docs, "KV API guarantees", Watch APIs: ordered, unique, reliable, atomic, resumable, bookmarkable.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A bundled cluster whose members communicate through proxies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 

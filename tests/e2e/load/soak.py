@@ -5,8 +5,6 @@ is always running, so no loss is acceptable. Memory is judged on the first membe
 hides a leak, and the lazy imports that follow it look like one.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ such a lock and keeps using both members, and afterwards it asserts that no requ
 alive, and that there was no election beyond the expected `elections`.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

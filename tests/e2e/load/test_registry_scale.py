@@ -1,7 +1,5 @@
 """A hundred views of ten thousand instances converge after a thousand of them join, leave and change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack

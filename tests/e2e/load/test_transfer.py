@@ -6,8 +6,6 @@ that has missed `PAYLOAD` bytes (12 MB) and needs a snapshot. At `RATE`, fetchin
 `fleet.hashes()` is the set of the members' hashes, so one element means equal data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ A program is a coroutine function that takes a client and the name of its recipe
 `tests.support.both_apis`. It reports to the test on stdout, and receives commands on stdin.
 """
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import select

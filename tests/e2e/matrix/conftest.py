@@ -1,7 +1,5 @@
 """Recipe selection and the summary table."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

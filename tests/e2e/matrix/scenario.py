@@ -1,7 +1,5 @@
 """The base classes of the scenarios. A scenario starts child processes, disturbs them, and checks what they report."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from abc import ABC, abstractmethod

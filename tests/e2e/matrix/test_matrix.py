@@ -1,7 +1,5 @@
 """Every recipe, blocking and asyncio, on every server, in every situation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

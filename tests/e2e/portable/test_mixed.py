@@ -1,7 +1,5 @@
 """Mutual exclusion between clients on Linux and another OS. `nox -s windows` and `nox -s macos` run this on Linux."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -4,8 +4,6 @@ The local server is the one that coord starts on demand when no address is given
 `line(child)` reads the next line that it prints. `wait_for_exit(pid)` fails if the process does not end.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

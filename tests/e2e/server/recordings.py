@@ -1,7 +1,5 @@
 """Helpers for the tests of ``coord record-history``."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime
 from typing import NamedTuple

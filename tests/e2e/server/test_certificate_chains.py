@@ -11,8 +11,6 @@ data after the handshake, and `servers.check(expected)` asserts that every serve
 chains were accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -5,8 +5,6 @@
 linearizable read. `retry_until_accepted` repeats a call until it raises no error.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import sys

@@ -10,8 +10,6 @@ new server, not yet started. A `Writer` puts keys in the background, and its `ch
 acknowledged key. `check_agreement` asserts that all members are healthy and have the same hash.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

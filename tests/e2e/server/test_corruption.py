@@ -4,8 +4,6 @@ The leader detects corruption by comparing the members' hashes of their keys, an
 after a comparison.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 

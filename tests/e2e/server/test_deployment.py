@@ -8,8 +8,6 @@ kubernetes.yaml describe. `code_blocks(page, heading)` returns commands from doc
 The example application, deploy/app.py, prints "leads and counts" while it is the elected leader.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ commands as root and asserts their exit status. `machine.serving()` runs the ser
 becomes ready. The risk in each test is a file of root's that the server cannot use.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

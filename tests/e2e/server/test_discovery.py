@@ -6,8 +6,6 @@ a server and asserts that it exits with a message. `endpoints(proxy)` lists the 
 `keys(server, method, key)` sends a request to /v2/keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socketserver

@@ -7,8 +7,6 @@ raises if it had lost earlier ones. `run.finish()` restarts the server without f
 A fault such as "write:150:EIO" makes the 150th such call fail with that error. With "150+", all later ones fail too.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ acknowledged earlier. `survive` repeats that. With `replay=True`, the recovered 
 applying the whole log to an empty store.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -4,8 +4,6 @@
 `old` is a client of the local server, without a namespace.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

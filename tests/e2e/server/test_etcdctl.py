@@ -7,8 +7,6 @@ The same tests run against etcd, which validates the expected output.
 running: `wait_lines(n)` waits until it has printed n lines in all, and `end()` interrupts it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Idle connections cannot take the file descriptors that a server needs for its storage and its peers."""
 
-from __future__ import annotations
-
 import resource
 import socket
 from collections.abc import Iterator

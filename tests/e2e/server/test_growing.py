@@ -4,8 +4,6 @@
 process and has no peer port.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

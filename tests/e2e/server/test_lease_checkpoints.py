@@ -4,8 +4,6 @@ A new leader normally resets every lease to its full TTL. With `FLAGS`, the lead
 second (a checkpoint), and its successor continues from there.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The guide's restore of the local server, as written."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@
 `fetch(address, path)` returns the status and the body of an HTTP response.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -4,8 +4,6 @@ Each application keeps using a lock, an election and a queue, reads and writes k
 `site.wait_for_writes()` fails unless the lock's holder and the election's leader each write again.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

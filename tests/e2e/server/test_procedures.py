@@ -9,8 +9,6 @@ A `Machine` is a server process with such a directory. `machines` are five of th
 and have the same data.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

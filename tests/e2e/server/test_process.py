@@ -5,8 +5,6 @@
 `leader` shows that the server works.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

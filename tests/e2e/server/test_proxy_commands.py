@@ -4,8 +4,6 @@
 connections, and the gRPC proxy forwards calls. `watchers(server)` is the number of watches that a member has.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -4,8 +4,6 @@
 a revision up to which the store can be compacted without a loss.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

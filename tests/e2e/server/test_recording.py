@@ -4,8 +4,6 @@
 the lock "invoices" for the second minute. "chief" leads throughout. The store is compacted up to the recording's end.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -6,8 +6,6 @@ gives both users the root role and enables authentication. `REFUSAL` is the gRPC
 served.
 """
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

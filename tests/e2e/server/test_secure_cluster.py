@@ -6,8 +6,6 @@ the URL of that user's folder. The key "outside" exists too. `run_cli` returns t
 `coord` command.
 """
 
-from __future__ import annotations
-
 import doctest
 import json
 import os

@@ -5,8 +5,6 @@ guides' block of commands that contains these words. Members are named by letter
 application "shop" holds a lock and keeps writing, which `check_lock_is_held` asserts.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -6,8 +6,6 @@ SNAPSHOT_KEYS=100000 python -m pytest tests/e2e/server/test_snapshots.py -k back
 `go(name)` is the path of one of etcd's programs.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

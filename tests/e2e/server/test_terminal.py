@@ -4,8 +4,6 @@
 but --data-dir is taken for a person trying it out, and any other start for a deployment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ request to /v2/keys and returns the response. A `Call` is a request whose respon
 is how a watch waits.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A write load for tests that change a running cluster."""
 
-from __future__ import annotations
-
 import threading
 
 from coord import Client

@@ -1,7 +1,5 @@
 """An application with each kind of background work, for tests that disturb its server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -4,8 +4,6 @@ Each container has its own address, runs as PID 1 without privileges, and can wr
 isolated. The tests' Python environment stands in for the image.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

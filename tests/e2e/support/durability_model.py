@@ -5,8 +5,6 @@ steps that includes all acknowledged ones. Every step writes its own number, so 
 from the keys.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from coord._wire.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest

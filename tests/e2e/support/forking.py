@@ -4,8 +4,6 @@ The parent prints "intact" if it still holds everything afterwards. The child's 
 nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import multiprocessing

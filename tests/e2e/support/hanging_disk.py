@@ -1,7 +1,5 @@
 """A server whose log syncs hang forever after SIGUSR1."""
 
-from __future__ import annotations
-
 import runpy
 import signal
 import threading

@@ -3,8 +3,6 @@
 Each recipe is one function here. It returns an ownership check, which raises on failure, and a release function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ handled until that call returns. This includes the whole of a preceding ``print(
 These functions therefore block only briefly at a time.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 import time

@@ -3,8 +3,6 @@
 python -m tests.e2e.support.partition_child NAME ENDPOINTS ONE_ENDPOINT
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

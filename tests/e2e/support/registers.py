@@ -1,7 +1,5 @@
 """Clients that record their reads and writes of a register, and a linearizability checker."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """Adds a revocation list to the folder of `coord cluster init`, as the guide describes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from coord.cli.secure_cluster import certificates

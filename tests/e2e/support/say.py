@@ -1,7 +1,5 @@
 """A command that reports when it starts and finishes: say.py WHO SECONDS [FILE to create on a stop signal]."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

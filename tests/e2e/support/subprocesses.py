@@ -3,8 +3,6 @@
 When a wait times out, the process is aborted and dumps the stacks of its threads.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

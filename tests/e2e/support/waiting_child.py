@@ -3,8 +3,6 @@
 Each process is interrupted once it is idle. One line is printed per process with its name, exit status and leftovers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

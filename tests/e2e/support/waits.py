@@ -4,8 +4,6 @@ Each wait is one function here. Another blocking client first sets up the state 
 share a private namespace.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Parties that take turns with the test, because a stored key cannot confirm, and a blocking call cannot pause."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any

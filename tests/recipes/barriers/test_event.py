@@ -6,8 +6,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.requests` lists what its calls have sent, apart from background work such as renewing leases.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.errors import CallTimeout, Unavailable

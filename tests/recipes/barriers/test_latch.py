@@ -7,8 +7,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
   applies that write. With `skip=`, that many writes succeed first. `then=` runs before the client can retry.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.errors import OutcomeUnknown, UsageError

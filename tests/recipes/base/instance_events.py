@@ -1,7 +1,5 @@
 """Stored instances of the service "s" and their watch events, as input for a mirror."""
 
-from __future__ import annotations
-
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.recipes.registry.instance import new_instance
 

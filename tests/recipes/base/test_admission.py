@@ -1,7 +1,5 @@
 """The timeouts and leases of callers that wait in memory, on a simulated network with a virtual clock."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """A crowd of callers shares its requests, on a simulated network with a virtual clock."""
 
-from __future__ import annotations
-
 import math
 import random
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A `Sandbox` is a simulated server and clock. A call that waits advances the clock instead of sleeping.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """With `asyncio.eager_task_factory`, a task takes its first step inside `create_task`. Recipes work as usual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@
 effect on real members.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import coord

@@ -1,7 +1,5 @@
 """A call that lacks permission deletes its key only if an earlier attempt may have created it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

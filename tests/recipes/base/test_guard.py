@@ -9,8 +9,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.lose()` makes the client give up its leases, as after an outage.
 """
 
-from __future__ import annotations
-
 import gc
 import pickle
 import threading

@@ -8,8 +8,6 @@ The recipes run on a simulated server. `left_behind(sandbox)` lets the client fi
 the keys that are still on its leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -10,8 +10,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.failures` holds errors that its next requests raise, one each, without reaching the server.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

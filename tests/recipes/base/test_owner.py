@@ -3,8 +3,6 @@
 `describe_caller(client)` returns the JSON that a holder or a waiter stores in its key, and `parse_owner` reads it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -4,8 +4,6 @@
 are rejected in `tests/e2e/client/test_late_renewal.py`, which also has the asyncio API.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -8,8 +8,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import suppress

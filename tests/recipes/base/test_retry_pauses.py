@@ -8,8 +8,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.failures` holds errors that its next requests raise, one each, without reaching the server.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Messages about a function name it, but omit the arguments of a `partial`, which can be secrets."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future

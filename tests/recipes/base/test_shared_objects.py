@@ -4,8 +4,6 @@ Some lose or release their guard first. Each exit must end its own guard and no 
 A *style* enters a block, and returns its guard and a function that leaves it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

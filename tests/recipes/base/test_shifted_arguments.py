@@ -1,7 +1,5 @@
 """A name template above another decorator that supplies an argument, so that the others may shift."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

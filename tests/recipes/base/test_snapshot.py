@@ -5,8 +5,6 @@ snapshot shares the mirror's data, and remembers the old value of each key that 
 revision)` is a stored instance at "name:port", and `event` its put, or its deletion if the port is None.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 from typing import Any

@@ -8,8 +8,6 @@ makes the same call in both threads, so that both have prepared their request be
 calls were made in the round.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

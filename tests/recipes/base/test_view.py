@@ -4,8 +4,6 @@ A `FollowTask` calls its follower's `next` in a loop. The fake `Follower` calls 
 then raises `ClosedError`, as a closed watch does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ The wait has its own timer for the guard's deadline. In these tests the keeper i
 as it does in about half of all partitions. `expire_soon(held)` moves the deadline close.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,6 +1,6 @@
 """Models for the configuration tests."""
 
-from __future__ import annotations
+from __future__ import annotations  # users' models may have text as annotations; those of shapes.py do not
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Shapes of configuration models, each with a document and one change to it, for test_shapes.py."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, TypedDict
 

@@ -6,8 +6,6 @@ published it. "The process" is the real model, built from the same texts. `verdi
 `build` asks only the model. In the arguments of `build`, "__" stands for the slash in a field's path.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import date, timedelta
 from decimal import Decimal

@@ -8,8 +8,6 @@ The `client` fixture runs no background task. An open configuration therefore se
 update, or when the test calls `catch_up`, which returns the resulting changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

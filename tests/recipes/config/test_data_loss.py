@@ -7,8 +7,6 @@ that, and makes the client notice a reset of the cluster. An open configuration 
 No background task runs: `catch_up` delivers the pending events, and returns the changes that the application sees.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 The model is `Settings(level=0)`, in which levels of 100 and above are invalid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The tests write to the store directly, as another program would, and `catch_up` delivers the events.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import random

@@ -1,7 +1,5 @@
 """A secret appears in no traceback, and in no `repr` of a change or of the history."""
 
-from __future__ import annotations
-
 import traceback
 from pathlib import Path
 

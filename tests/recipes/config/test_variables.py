@@ -1,7 +1,5 @@
 """Which key an environment variable overrides."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

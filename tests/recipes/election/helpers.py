@@ -1,7 +1,5 @@
 """Clients and candidates for the election "cron"."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coord.ops import Put, Txn

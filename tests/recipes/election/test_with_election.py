@@ -1,7 +1,5 @@
 """``with election`` is ``with election.lead()``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

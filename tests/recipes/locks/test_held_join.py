@@ -4,8 +4,6 @@ The server runs in this process, so the tests can remove the limit on that time.
 moment at which its key appears until the owner releases the lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

@@ -3,8 +3,6 @@
 A `Sandbox` is a simulated server and clock. A client runs the actions in `while_waiting` when one of its calls waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
 """
 
-from __future__ import annotations
-
 from coord._core.model import KeyValue, LeaseState
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock

@@ -11,8 +11,6 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.keep()` runs the keeper, the background worker that renews leases and deletes released keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Filling and emptying the queue "mail" on the in-process backend."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coord import Queue

@@ -4,8 +4,6 @@
 these items. `drain` takes and acknowledges all ready jobs, and returns their items.
 """
 
-from __future__ import annotations
-
 import json
 import traceback
 from collections import deque

@@ -1,7 +1,5 @@
 """Both workers and both kinds of `take()` give a job the same outcome, and log it in the same way."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Iterator

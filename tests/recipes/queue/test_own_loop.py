@@ -1,7 +1,5 @@
 """The loops in the section "Write your own loop" of the queue guide survive an outage that begins during a job."""
 
-from __future__ import annotations
-
 import ast
 import textwrap
 from collections.abc import Callable

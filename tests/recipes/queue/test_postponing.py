@@ -4,8 +4,6 @@
 puts its items. `drain` acknowledges the jobs that are ready, and returns their items.
 """
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

@@ -5,8 +5,6 @@ queue and puts the given items, and `drain` takes all ready jobs and returns the
 "ready/<priority>/<revision>-<id>", with hexadecimal numbers, and its content is at "jobs/<id>".
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.recipes.queue.helpers import ROOT, drain, mail_queue

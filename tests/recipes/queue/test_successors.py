@@ -4,8 +4,6 @@
 `drain` acknowledges the jobs that are ready, and returns their items. `refresh` puts an item with the key "k".
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

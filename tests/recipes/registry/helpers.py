@@ -1,7 +1,5 @@
 """Registering and removing instances of the service "s"."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coord._core.model import DEFAULT

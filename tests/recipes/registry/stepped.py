@@ -1,7 +1,5 @@
 """Views without threads: the test decides when the background task receives events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coord._core.coroutines import run_blocking

@@ -1,7 +1,5 @@
 """A view of a service ends when it is garbage-collected, without disturbing whatever still uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

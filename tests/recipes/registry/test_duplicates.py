@@ -5,8 +5,6 @@
 one entry for each logged warning that another process uses the ID.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

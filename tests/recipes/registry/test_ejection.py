@@ -5,8 +5,6 @@ long, up to `longest`. At most half of the instances are ejected. Times are plai
 failed call, `ejected(instances, now)` returns those to skip, and `next_end(now)` says when the next ejection ends.
 """
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

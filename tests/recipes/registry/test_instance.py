@@ -5,8 +5,6 @@ An instance is stored as JSON at "coord/services/<service>/<id>", with the name 
 instance. `INSTANCE` is a valid one, with the service "s" and the ID "a".
 """
 
-from __future__ import annotations
-
 import pickle
 from typing import Any
 

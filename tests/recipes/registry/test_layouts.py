@@ -8,8 +8,6 @@ In the tests of registrations, `client.stored` lists the stored addresses, and `
 stored. Health checks never run, so a registration with a `Check` is unhealthy until the test calls `_set_healthy`.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -6,8 +6,6 @@ they can still be picked, for 60 s. `vanish` deletes instances as an expired lea
 leaving, `join` registers one, and `now` is the clock.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

@@ -6,8 +6,6 @@ Meanwhile the error is listed in `client.failures`, whose types `failures(client
 the pauses between the attempts, and skips them.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

@@ -5,8 +5,6 @@ service "s" directly, and `register` does so through a new client. Views have no
 delivers the pending events, and then returns the IDs that ten picks yield.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from coord.errors import NoInstances

@@ -10,8 +10,6 @@ takes over when the first closes. `Check` is a health check that blocks until th
 `drain=0` skips the wait for clients when an instance leaves.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import signal

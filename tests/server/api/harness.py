@@ -1,7 +1,5 @@
 """An in-memory member whose API handlers are called without a transport."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -8,8 +8,6 @@ the KV, lock and election services that writes keys.
 --require-auth: while authentication is disabled, the server serves only root's certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import Mock

@@ -5,8 +5,6 @@ returns its reply, which is done unless the response is held. `ahead(reply)` lis
 a client that gets an empty list enters the lock. A hold has no time limit unless the test sets one.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord._client.http2.dialing import CHECK_SECONDS

@@ -5,8 +5,6 @@ a socket. Each `CREATE` on a stream creates a watcher of the key "k". A stream q
 responses; a watcher whose events do not fit falls behind, and counts as slow until it has caught up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

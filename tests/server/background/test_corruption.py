@@ -6,8 +6,6 @@ and so on. Its `revision` (12) and `compacted` (3) are the leader's own after al
 once it has applied what the leader had when it asked, so it cannot merely be slow.
 """
 
-from __future__ import annotations
-
 import errno
 from unittest.mock import Mock
 

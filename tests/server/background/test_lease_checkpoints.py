@@ -5,8 +5,6 @@ some proposals of the previous leader are lost. Deposed leaders continue to prop
 bugs are reintroduced, and the simulation must find them.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

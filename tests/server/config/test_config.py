@@ -5,8 +5,6 @@ calls `validate`, it checks that nothing is raised. By default, the member is na
 URL http://localhost:2380.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -6,8 +6,6 @@ it sets. `FLAGS` is the table of etcd's flags, each of which sets a field (`Supp
 or is refused.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The founding members of a new cluster."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -11,8 +11,6 @@ The founders of a cluster must all store the same founding record of their IDs. 
 peers with IDs near `LAST_ID` leave that to "a".
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager

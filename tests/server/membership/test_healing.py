@@ -5,8 +5,6 @@ that it can reach. `admit` asks it to add an empty server as the learner `NEW`, 
 or in place of one that has `lost` its disk. `try_promotion` returns whether it makes that learner a voter.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, Mock

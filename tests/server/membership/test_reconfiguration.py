@@ -7,8 +7,6 @@ just restarted and does not count as healthy yet, d a dead one, n one that never
 that is behind. `ADD` adds a voter, and `LEARN` a learner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

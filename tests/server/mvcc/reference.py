@@ -1,7 +1,5 @@
 """A simple reference store that keeps every state; tests compare the real store with it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from coord.server.mvcc.records import encode_record, encode_tombstones

@@ -5,8 +5,6 @@ An empty store is at revision 1, and `write` makes one revision for each key, so
 iterated, at most `BATCH` of them per step. `records` counts those that are still stored.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.mvcc.compaction import BATCH, compact_steps, is_compaction_pending

@@ -4,8 +4,6 @@
 is at revision 1, and each commit adds one.
 """
 
-from __future__ import annotations
-
 import google_crc32c.python
 from google_crc32c import extend as crc32c
 

@@ -3,8 +3,6 @@
 A change is identified by two numbers: its revision, and its position within that revision.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.mvcc.index import KeyIndex

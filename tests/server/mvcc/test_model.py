@@ -1,7 +1,5 @@
 """Random histories against a reference that keeps everything."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

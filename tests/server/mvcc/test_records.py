@@ -4,8 +4,6 @@ A record is an encoded `KeyValue`, and a tombstone is the record of a deletion. 
 which has the revision (`main`) and the position within it (`sub`). `kvs` generates the six fields of a record.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

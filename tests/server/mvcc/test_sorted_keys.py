@@ -3,8 +3,6 @@
 The tests make the pages tiny with `PAGE_KEYS`, so that the 120 `KEYS` fill many of them.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

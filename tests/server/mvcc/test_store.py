@@ -4,8 +4,6 @@ An empty store is at revision 1. The helpers `put` and `delete` each commit one 
 builds a new store from the backend, as a restart does. A tombstone is the record of a deletion.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.mvcc.records import encode_record, encode_tombstones, revision_key

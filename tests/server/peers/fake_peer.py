@@ -1,7 +1,5 @@
 """A peer port that records what a member sends to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

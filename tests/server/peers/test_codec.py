@@ -1,7 +1,5 @@
 """Encoding of the messages between members."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

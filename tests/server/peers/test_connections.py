@@ -1,7 +1,5 @@
 """How a member explains a connection that another member has closed."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -5,8 +5,6 @@ of member 3. A `listener` is a fake peer port that counts its connections in `ca
 that arrive, and sends no pings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The proxy's connection to its only member is dropped silently, as by a firewall that has lost its state."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 

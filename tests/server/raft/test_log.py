@@ -1,7 +1,5 @@
 """Model test: entries on disk and in memory read like one list."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -5,8 +5,6 @@ index 3 on, with the terms 1 and 1. Each entry has five bytes of data. `storage.
 (exclusive) and a limit in bytes.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A replica with a state machine and a disk that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What the start of an in-process server leaves out."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 import sys

@@ -5,8 +5,6 @@ objects have reached the oldest generation since the last full collection, and `
 collections.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

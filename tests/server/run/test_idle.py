@@ -1,7 +1,5 @@
 """When an idle server stops."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import Mock
 

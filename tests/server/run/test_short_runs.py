@@ -1,7 +1,5 @@
 """An embedded server whose program exits before any of its timers fires."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Log lines of a server embedded in an application."""
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.runtime.logs import configure, logger, release

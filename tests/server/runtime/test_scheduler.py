@@ -8,8 +8,6 @@ it immediately if there is budget, and returns the result itself if one step is 
 returns the name.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import pairwise

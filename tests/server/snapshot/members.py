@@ -1,7 +1,5 @@
 """Cluster members for the tests of snapshot transfers."""
 
-from __future__ import annotations
-
 from coord._wire import rpc_pb2
 from coord.server.state.entry_pb2 import MembershipChange
 

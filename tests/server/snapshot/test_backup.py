@@ -6,8 +6,6 @@ directories. `site.files()` lists the backup directory, in which a backup is nam
 files.
 """
 
-from __future__ import annotations
-
 import errno
 import shutil
 import threading

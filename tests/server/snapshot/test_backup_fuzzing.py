@@ -3,8 +3,6 @@
 ``COORD_FUZZ_INPUTS=100000 pytest -s tests/server/snapshot/test_backup_fuzzing.py`` tries more inputs.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections import Counter

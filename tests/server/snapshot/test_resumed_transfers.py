@@ -5,8 +5,6 @@ here and carry the name of their snapshot. `open_receiver` stores parts in `dire
 `add` returns True for the last part, and `request()` tells the sender how many parts it already has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An in-memory state machine whose clock the test controls, and request shorthands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -3,8 +3,6 @@
 `machine` is the state machine of one member, in memory. `machine.alarm` applies an alarm request to it.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord._wire import rpc_pb2 as pb

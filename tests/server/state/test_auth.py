@@ -5,8 +5,6 @@ and `restarted` loads a new one from the stored data. `with refusal(status)` exp
 `keys(*ranges)` is the set of sample keys in these ranges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import nullcontext
 from itertools import product

@@ -5,8 +5,6 @@ log, and `restarted` loads a new one from the stored data. It starts at revision
 `with refusal(status)` expects `Refused` with that status.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord._wire import rpc_pb2 as pb

@@ -1,7 +1,5 @@
 """The minimum TTL depends on a setting on the member that receives the request, and must hold on all members."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@
 and a TTL in seconds. `restarted` loads a new one from the stored data, and makes it the leader.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord._wire import rpc_pb2 as pb

@@ -10,8 +10,6 @@ A checkpoint replicates how long a lease has left, so that a new leader does not
 `checkpointing()` proposes one when a lease has gone 300 seconds without a renewal.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

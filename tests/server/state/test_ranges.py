@@ -8,8 +8,6 @@ test can write in between, and `finish` runs it to its end. `compact` only sched
 deletes the old records.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@
 asserts that it never accesses more than `2 * STEP` records without a pause, and yields at each pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from types import GeneratorType

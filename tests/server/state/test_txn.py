@@ -7,8 +7,6 @@ A transaction must not both put and delete a key. As in etcd, that check misses 
 (its end is a zero byte), and several tests use such a delete from "k" on to reach the key "zz".
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Archived data directories of earlier releases."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 After a crash, the backend must equal the dict at the position of the last synced commit.
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

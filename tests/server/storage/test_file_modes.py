@@ -1,7 +1,5 @@
 """Files with stored data are private, regardless of the umask."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@
 is never reached.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@
 the same number: a change that cannot read it requires a new format.
 """
 
-from __future__ import annotations
-
 import sys
 import tarfile
 import tempfile

@@ -1,7 +1,5 @@
 """The in-memory backend, which is used by tests, the simulator and `memory://`."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The real file system is synced. The crash tests use a simulated one, and would not notice if it were not."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

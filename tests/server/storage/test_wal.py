@@ -10,8 +10,6 @@ files, in this order: its first segment, a reserve of 2048 bytes, and the next s
 so that the server can still log its "no space" alarm.
 """
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -8,8 +8,6 @@ leave only the last write incomplete ("torn"), with some of its 512-byte sectors
 restart, and `read_log` only the latter. `LossyFiles.crash` simulates a power failure, which loses what was not synced.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """Helpers for tests of the write-ahead log, and a model of its contents."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

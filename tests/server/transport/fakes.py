@@ -1,7 +1,5 @@
 """Calls and streams for testing handlers without a transport."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

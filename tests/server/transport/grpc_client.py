@@ -1,7 +1,5 @@
 """A gRPC client that is connected in memory to a server with one handler."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

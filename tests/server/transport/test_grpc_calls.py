@@ -13,8 +13,6 @@ Lease renewals are a batched call: the handler gets a list of the requests that 
 or all. `_renewed` answers all, and `_renewed_ids` returns the lease IDs in the responses so far.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import deque

@@ -1,7 +1,5 @@
 """Binding the addresses that the server listens on."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """A new revocation list closes the connections that are already open. All ports and the proxies share this code."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import AsyncExitStack, suppress

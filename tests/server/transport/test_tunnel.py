@@ -4,8 +4,6 @@ Connections to an https peer go through a local socket, where the tunnel adds TL
 `target` stands for the peer. The tests use the server's event loops, because the tunnel cannot run on Windows' default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

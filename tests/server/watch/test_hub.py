@@ -11,8 +11,6 @@ that yields the units of work of each step. `settle` runs that to its end.
 summary "0@3 PUT k@3" means: for watcher 0, at revision 3, a put of k in revision 3.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -3,8 +3,6 @@
 `matching` returns groups of watchers that have the same range; a group is a dict with the watchers as its keys.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -4,8 +4,6 @@ Each watcher must get every event in its range exactly once, in order and in com
 the events it missed were compacted.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 

@@ -9,8 +9,6 @@ start at an old revision, get their events only when the test calls `settle`.
 0, at revision 3, a put of k in revision 3. A progress notification has no events: "0@3".
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.watch.stream import QUEUE_RESPONSES

@@ -1,7 +1,5 @@
 """Helpers for watch tests: a store with a hub, and request and response shorthands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse

@@ -1,7 +1,5 @@
 """gRPC calls over the simulated network, for clients and in place of grpcio between members."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence

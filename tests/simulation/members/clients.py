@@ -1,7 +1,5 @@
 """Clients that use the cluster through its gRPC API and record the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

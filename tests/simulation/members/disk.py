@@ -1,7 +1,5 @@
 """A disk that can be slow, fill up or lose power, and the threads that wait for it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections import deque

@@ -1,7 +1,5 @@
 """The faults injected during a schedule. Each one repairs what it broke before it returns."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Virtual time, and one asyncio loop for each simulated process, so that a process can be paused or killed alone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

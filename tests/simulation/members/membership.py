@@ -4,8 +4,6 @@ The operator who causes them sees only whether a server has reported ready, and 
 the majority. So the cluster must survive all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final

@@ -1,7 +1,5 @@
 """Simulated TCP. Bytes arrive in order after a delay, stall while a link is cut, and are lost on reset."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import deque

@@ -3,8 +3,6 @@
 Acknowledged writes may be lost, but only those that the chosen survivor has not received.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING

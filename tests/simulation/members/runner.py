@@ -1,7 +1,5 @@
 """Runs schedules of complete members. A failure prints its seed, its last events and a command to reproduce it."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """A member that resumes after minutes, with a request for a lock in its socket, on the simulator's virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -5,8 +5,6 @@ the guarantees, and returns counts of what happened and a report that is empty u
 simulated host of a member.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import subprocess

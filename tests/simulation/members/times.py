@@ -1,7 +1,5 @@
 """Gives the machines wall clocks that differ and step, and checks that all members still record the same times."""
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from coord.server.state.machine import StateMachine

@@ -1,7 +1,5 @@
 """Random configuration changes, both valid and invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Clients that write and read, and record the responses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The disk of one member. It gives the same guarantees as the write-ahead log, and no others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from coord.server.raft.consensus import ConfState, HardState, Ready, SnapshotMetadata

@@ -1,7 +1,5 @@
 """The final phase of a run: all faults are repaired, and the group must recover and remain stable."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from tests.simulation.raft.member import Member

@@ -1,7 +1,5 @@
 """Virtual time and the queue of events."""
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Faults: crashes, pauses, broken links, slow disks, and badly timed requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Defects in membership, snapshots and reads, reintroduced one at a time as in `mutants`."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One member: a consensus core, its disk and its state machine. It processes Ready batches as documented."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ Each defect lists the first seed that exposed it. Changing the core or the simul
 following seeds are tried too.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import replace

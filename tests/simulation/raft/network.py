@@ -1,7 +1,5 @@
 """The network between members. It drops, delays, duplicates and reorders messages; links fail one or both ways."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 

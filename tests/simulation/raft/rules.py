@@ -6,8 +6,6 @@ committed entries if it contains the last one.
 Source: the Raft paper, figure 3; thesis §6.4 for reads.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Each run has one seed. A failure prints the seed, the last events, and a command to reproduce it.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Parameters of a run, which the seed determines: the group, the faults and the settings."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """One simulation run: a Raft group with faults, checked after every step."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from typing import Final

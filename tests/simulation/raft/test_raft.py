@@ -5,8 +5,6 @@ run breaks a rule of Raft or the cluster fails to recover, so some tests need no
 is patched into the implementation.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.raft import group_mutants as raft_group_mutants

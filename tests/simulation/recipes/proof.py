@@ -1,7 +1,5 @@
 """Verifies a simulated recipe with sampled schedules, one fault at every position, and injected bugs."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Iterator

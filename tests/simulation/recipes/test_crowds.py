@@ -1,7 +1,5 @@
 """Callers that reach a barrier or a latch together do not take turns, on a network with a round trip of 60 ms."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -4,8 +4,6 @@
 `skews` is the error of each client's clock in seconds.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from coord.ops import Get, Txn

@@ -4,8 +4,6 @@ A scenario runs a recipe on simulated clients and a simulated server, and raises
 broken. Its shape sets the number of clients and what they do. A schedule is the order of events and faults in one run.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The cost of a lock handover."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from coord.recipes._base.ownership.guard import GuardBase

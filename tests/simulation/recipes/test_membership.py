@@ -1,7 +1,5 @@
 """The party and monitor schedules cover the rare cases."""
 
-from __future__ import annotations
-
 from tests.simulation.recipes.scenarios.membership import build
 
 

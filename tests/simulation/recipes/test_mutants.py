@@ -3,8 +3,6 @@
 A mutant is a known bug that is patched into a recipe, together with a scenario that can expose it.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.recipes import proof

@@ -3,8 +3,6 @@
 `run()` simulates the clients and raises if an invariant is broken. `build(seed)` makes a scenario with random faults.
 """
 
-from __future__ import annotations
-
 from tests.simulation.recipes.scenarios.once import OnceScenario, Shape, build
 from tests.simulation.recipes.simulator.choices import FirstChoices
 

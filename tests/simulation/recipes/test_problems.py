@@ -11,8 +11,6 @@ lease, `stored()` returns the problems on the server, and `writes` has the time 
 the next seconds, without advancing the clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The progress schedules cover workers that vanish."""
 
-from __future__ import annotations
-
 from tests.simulation.recipes.scenarios.progress import build
 
 

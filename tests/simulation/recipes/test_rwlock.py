@@ -4,8 +4,6 @@
 is how many seconds each keeps the lock, and `scenario.entered` has the fencing tokens of those that got it.
 """
 
-from __future__ import annotations
-
 from tests.simulation.recipes.scenarios.rwlock import RWLockScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults

@@ -1,7 +1,5 @@
 """The anomalies that weaker isolation allows."""
 
-from __future__ import annotations
-
 from tests.simulation.recipes.scenarios.stm import Shape, StmScenario
 from tests.simulation.recipes.simulator.choices import RandomChoices
 from tests.simulation.recipes.simulator.world import Violation

@@ -1,7 +1,5 @@
 """The topic schedules cover gaps."""
 
-from __future__ import annotations
-
 from tests.simulation.recipes.scenarios.topic import build
 
 

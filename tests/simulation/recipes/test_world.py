@@ -1,7 +1,5 @@
 """The simulator itself is deterministic and counts correctly."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.recipes.scenarios import lock

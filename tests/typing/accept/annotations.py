@@ -1,7 +1,5 @@
 """Types that users write in annotations, for coord's return values and callback arguments."""
 
-from __future__ import annotations
-
 import coord
 from coord import ConfigChange, Job, Leadership
 

@@ -1,7 +1,5 @@
 """Claims behind a proxy, which can apply a request without the client knowing that its outcome is in doubt."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -10,8 +10,6 @@ returns their items. `worker.other` is the same queue in another client, `worker
 `worker.client.while_waiting` is a list of actions, one of which runs each time that the worker would block.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 from unittest.mock import AsyncMock
 

@@ -8,8 +8,6 @@ immediately, except that it raises in the first attempt of the item "fail". `har
 attempt), and `harness.wait_until_taken(n)` asserts that n jobs become taken and that no more follow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ job time out in n seconds. `join_worker()` waits for `run()`, and raises its err
 a worker logs when it waits for a stuck handler.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from queue import SimpleQueue

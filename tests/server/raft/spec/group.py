@@ -1,7 +1,5 @@
 """Raft members whose disk, network and clock the test controls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

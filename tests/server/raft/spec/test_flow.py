@@ -13,8 +13,6 @@ PROBE the leader sends one append (APP) at a time to find where the logs match. 
 responses.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.raft.messages import Kind

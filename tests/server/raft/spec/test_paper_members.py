@@ -10,8 +10,6 @@ A `Group` connects members, and `group[1]` is n1. Its `campaign`, `propose` and 
 deliver messages until none is left, as `settle` does.
 """
 
-from __future__ import annotations
-
 from coord.server.raft.configuration import ChangeKind
 from coord.server.raft.messages import Kind
 from tests.server.raft.spec.group import Group, Member, entries, group_with_leader

@@ -10,8 +10,6 @@ and return the messages that it sends. `step` only gives the input. `take_ready`
 completes it.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.raft.consensus import ConfState, HardState, SnapshotMetadata, SoftState

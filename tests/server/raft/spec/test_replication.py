@@ -13,8 +13,6 @@ A `Group` connects members, and `group[1]` is n1. Its `campaign`, `propose` and 
 deliver messages until none is left, as `settle` does.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.raft import replication

@@ -1,7 +1,5 @@
 """Fixtures for the HTTP/2 connection tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from coord.server.transport.http2 import connection as http2

@@ -3,8 +3,6 @@
 There is no network and no waiting: data sent by one side is delivered to the other synchronously.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -13,8 +13,6 @@ callbacks that are due. The flow-control windows of the connection and of each s
 returns its GOAWAY frame.
 """
 
-from __future__ import annotations
-
 import h2.events
 import h2.settings
 import pytest

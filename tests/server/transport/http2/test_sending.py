@@ -13,8 +13,6 @@ callbacks that are due. The flow-control windows of the connection and of each s
 "slices" is split over several iterations of the event loop.
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """Bugs in the limit on a client's callers. The simulator must find each of them."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Bugs in barriers and latches. The simulator must find each of them."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ check the order by fencing token, and thus only among the callers that have been
 or a caller that is never woken, keeps the programs from ending.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

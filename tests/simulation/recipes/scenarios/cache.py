@@ -6,8 +6,6 @@
 3. A client that waits for a revision sees all writes up to it, and never waits forever.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from dataclasses import dataclass

@@ -8,8 +8,6 @@
 4. No receipt is left.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -4,8 +4,6 @@ The callers do not wait or have short timeouts, and there may be many more of th
 those of each recipe's own scenario, and the progress check of `tests.simulation.recipes.simulator.load`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

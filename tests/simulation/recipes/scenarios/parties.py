@@ -1,7 +1,5 @@
 """What the simulations of both barriers share: processes that a supervisor restarts, and checks of their keys."""
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ The model knows how a job has ended from the client whose request deleted it, so
 4. Without faults, `wait` returns as soon as its job has ended, and a worker loses a cancelled job immediately.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ In addition to the invariants of `tests.simulation.recipes.scenarios.contention`
 readers, and a reader enters as soon as no earlier writer is left. Neither can starve.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ In addition to the invariants of `tests.simulation.recipes.scenarios.contention`
 free and nobody ahead of it is waiting.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -6,8 +6,6 @@
 4. Every coroutine finishes.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass

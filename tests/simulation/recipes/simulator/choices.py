@@ -3,8 +3,6 @@
 Every decision is folded into a hash, which identifies the schedule.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol

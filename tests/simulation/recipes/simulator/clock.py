@@ -1,7 +1,5 @@
 """A manually advanced clock."""
 
-from __future__ import annotations
-
 
 class ManualClock:
     """A monotonic clock in seconds. Call `now`, or pass it as a time function."""

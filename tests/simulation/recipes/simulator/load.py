@@ -1,7 +1,5 @@
 """Callers that keep calling through the faults of a run, and the check that all clients then make progress again."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ Each run has one seed. A failure prints the seed and a command to reproduce it. 
 their decisions, so duplicates count once and seeds are consumed until the requested number is reached.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The base for all simulated recipes: run, finish, settle, and check that nothing is left behind."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any, ClassVar, Final
 

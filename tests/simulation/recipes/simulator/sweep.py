@@ -4,8 +4,6 @@ Sampling finds likely bugs; a sweep covers every position. Each case is named by
 abandoned request arrives (0 immediately, 1 never, 2 at the last moment, 3 after a delay).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

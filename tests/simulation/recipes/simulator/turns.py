@@ -4,8 +4,6 @@ The real one, `coord.server.api.turns`, needs an event loop. This model has its 
 coin decides whether a response is held, which also covers etcd and the other servers that never hold one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
