@@ -15,7 +15,8 @@ import re
 import time
 from base64 import b64encode
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures
+from functools import cached_property
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -53,11 +54,14 @@ class Passwords:
         """`cost` is the work factor for new hashes; each increment doubles the time."""
         self._cost = cost
         self._cost_max = max(cost, _COST_MAX)
-        self._thread = ThreadPoolExecutor(1, "coord-passwords")
         self._secret = os.urandom(32)
         self._known: dict[bytes, bytes] = {}  # stored hash -> faster hash
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by host and by connection
         self._bcrypt = asyncio.Lock()
+
+    @cached_property
+    def _thread(self) -> futures.Executor:
+        return futures.ThreadPoolExecutor(1, "coord-passwords")
 
     async def hash(self, password: str) -> str:
         """Hash a new password, in the encoding that requests use.

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent import futures
+from concurrent.futures import Future
+from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
@@ -26,8 +28,11 @@ class Lookups:
         self.known: dict[str, list[str]] = {}
         self._look_up = look_up
         self._running: dict[str, Future[None]] = {}
-        # Separate from the loop's executor, where a slow name server would delay disk I/O.
-        self._threads = ThreadPoolExecutor(max_workers=16, thread_name_prefix="coord-resolve")
+
+    @cached_property
+    def _threads(self) -> futures.Executor:
+        """Separate from the loop's executor, where a slow name server would delay disk I/O."""
+        return futures.ThreadPoolExecutor(max_workers=16, thread_name_prefix="coord-resolve")
 
     def refresh(self, question: str) -> Future[None]:
         """Start a lookup, unless one is running, and return its future."""

@@ -38,10 +38,11 @@ def in_a_thread(work):
 
 @pytest.mark.parametrize("when", ["in_a_thread", "atexit.register"])
 @pytest.mark.parametrize("work", ["blocking", "with_asyncio"])
-def test_the_first_call_works_after_the_main_thread_has_ended(tmp_path, when, work):
+@pytest.mark.parametrize("in_memory", [False, True], ids=["remote", "memory"])
+def test_the_first_call_works_after_the_main_thread_has_ended(tmp_path, when, work, in_memory):
     cache = tmp_path / "cache.json"
     with make_server("bundled") as server:
-        environment = {"COORD_ENDPOINTS": server.start().endpoint}
+        environment = {"COORD_ENDPOINTS": "memory://" if in_memory else server.start().endpoint}
         with python(PROGRAM.format(when=when, work=work), str(cache), environment=environment) as program:
             assert program.wait_for_exit(PATIENCE) == 0
             assert program.text.strip() == "done"
