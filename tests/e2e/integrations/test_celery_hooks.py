@@ -1,8 +1,6 @@
 """An application's own Celery hooks open configurations, and coord's resumption in the workers does not interfere."""
 
-import os
 import re
-import signal
 from pathlib import Path
 
 import pytest
@@ -33,7 +31,11 @@ if not (child := os.fork()):
 os.waitpid(child, 0)
 
 app = Celery("shop", broker="memory://")
-app.conf.worker_proc_alive_timeout = 60
+app.conf.update(worker_proc_alive_timeout=60, worker_max_tasks_per_child=1)
+
+@app.task
+def retire():
+    pass
 
 @signals.worker_process_init.connect
 def in_worker(**_):
@@ -51,6 +53,7 @@ def in_main_process(**_):
     global late
     late = subscribe("late")
     say("subscribed")
+    retire.delay()
 """
 
 
@@ -68,8 +71,6 @@ def test_hooks_open_configurations_in_the_workers_and_in_the_main_process(
             return [int(pid) for pid in re.findall(rf"{event} in (\d+)\.", celery.text)]
 
         (main,) = until(lambda: pids("subscribed"), "the main process is ready", 60)
-        (first,) = until(lambda: pids("started"), "the worker has started", 60)
-        os.kill(first, signal.SIGTERM)
         (worker,) = until(lambda: pids("started")[1:], "the worker has been replaced", 60)
         assert not pids("refused")
 
