@@ -23,7 +23,8 @@ def resume_in_celery_workers(config: Any) -> None:
     replacements of workers inherit it, and its callback would begin to run there at some arbitrary time.
     """
     pool_library = sys.modules.get("billiard.process")
-    if pool_library is None or not pool_library.active_children():
+    children = pool_library.active_children() if pool_library else []
+    if not any("PoolWorker" in child.name for child in children):  # the application may have processes of its own
         _configs.add(config)
 
 

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.linux
 
 SHOP = """
 import os, threading
+import billiard
 from celery import Celery, signals
 import coord
 
@@ -21,6 +22,9 @@ def say(text):
 
 def subscribe(name):
     return coord.config("/shop/", on_change=lambda change: say(f"{name} changed"), timeout=60).open()
+
+# A process of the application's own, which is no sign that the pool has started.
+billiard.Process(target=threading.Event().wait, daemon=True).start()
 
 automatic = subscribe("automatic")
 by_hand = subscribe("by hand")
