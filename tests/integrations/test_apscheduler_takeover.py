@@ -302,6 +302,30 @@ def test_a_leader_makes_way_if(fault: str, new_scheduler: NewScheduler, election
 
 
 @pytest.mark.usefixtures("impatient")
+def test_a_leader_makes_way_if_its_executor_refuses_jobs(new_scheduler: NewScheduler) -> None:
+    """A pool does so once the main thread has ended, while another thread may keep the process alive."""
+    leader, standby = start_two(new_scheduler)
+    catch_up(leader, "leads")
+
+    leader._executors["default"].shutdown()
+    leader.add_job(record, args=["refused"])
+    until(lambda: not leader.get_jobs(), "the leader has tried to start the job")
+    catch_up(standby, "taken over")
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_leader_stays_if_a_job_names_an_unknown_executor(new_scheduler: NewScheduler, election, monkeypatch) -> None:
+    leader, _standby = start_two(new_scheduler)
+    catch_up(leader, "leads")
+    term = election.leader()
+
+    leader.add_job(record, args=["removed"], executor="misspelled")
+    monkeypatch.setattr(leader, "wakeup", Mock(wraps=leader.wakeup))
+    until(lambda: leader.wakeup.call_count >= 5, "a round would be overdue")
+    assert election.leader() == term
+
+
+@pytest.mark.usefixtures("impatient")
 def test_a_leader_makes_way_if_its_event_loop_has_stopped(new_scheduler: NewScheduler, election) -> None:
     loop = asyncio.new_event_loop()
     leader = lead(AsyncIOScheduler(event_loop=loop, timezone="UTC"), "jobs")
