@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from coord._client.tls import Tls
     from coord._core.model import DEFAULT, ConnectionState, KeyValue
     from coord._core.shutdown import shutdown
-    from coord._core.signals import exit_on_sigterm
+    from coord._lifecycle.signals import exit_on_sigterm
     from coord.errors import (
         AlreadyDone,
         AlreadyRunning,

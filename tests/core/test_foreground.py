@@ -13,7 +13,7 @@ import pytest
 
 import coord
 from coord._client.background import BLOCK_SECONDS
-from coord._core import foreground
+from coord._lifecycle import foreground
 from coord.types import AsyncBackground
 from tests.recipes.event_loop import turns
 from tests.support.waiting import PATIENCE

@@ -17,8 +17,8 @@ from coord._core.logs import log_fields
 from coord._core.misuse import Checked
 from coord._core.model import KeyValue
 from coord._core.servings import open_servings
-from coord._core.signals import BeforeSigterm
 from coord._core.waiting import in_own_thread
+from coord._lifecycle.signals import BeforeSigterm
 from coord.errors import (
     AuthenticationFailed,
     CallTimeout,

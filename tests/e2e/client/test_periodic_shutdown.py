@@ -14,7 +14,7 @@ from tests.e2e.support.subprocesses import Subprocess, python
 
 PROGRAM = """
 import asyncio, signal, sys, time, anyio, coord
-from coord._core import graceful
+from coord._lifecycle import graceful
 from coord.integrations.fastapi import Coord
 
 shape, seconds, graceful.FINISH_SECONDS = sys.argv[1], float(sys.argv[2]), float(sys.argv[3])

@@ -5,7 +5,7 @@ a periodic coroutine is running, the shutdown therefore has these steps:
 
 1. The workers are stopped. Leaders, periodic jobs and the task inside each worker's block are cancelled, as by Ctrl-C.
    If they waited for the jobs, a supervisor could kill the process before they have cleaned up. A periodic job
-   passes that cancellation on to its function only later; see `coord._core.graceful`.
+   passes that cancellation on to its function only later; see `coord._lifecycle.graceful`.
 2. The exit waits for all of them, each for a limited time. A task that reaches the end of such a block waits there. If
    it went on, step 3 would interrupt the cleanup around the block, or the program would end with another status.
 3. The exit is raised, and `asyncio.run` cancels all tasks. Those at the end of a block continue with that cancellation.
@@ -24,8 +24,8 @@ import weakref
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 
-from coord._core.signals import exit_replacement, raise_exit
 from coord._core.waiting import shielded
+from coord._lifecycle.signals import exit_replacement, raise_exit
 
 _SETTLE_SECONDS: Final = 0.05
 """How long the end of a block waits after the exit. A `TaskGroup` repeats the exit's cancellation in that time."""

@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from coord._core.delayed_exit import DelayedExit, enter_scope, participants
-from coord._core.signals import is_terminating
 from coord._core.subtasks import async_call_in_subtask, shield_caller_from_anyio
+from coord._lifecycle.delayed_exit import DelayedExit, enter_scope, participants
+from coord._lifecycle.signals import is_terminating
 
 CLEANUP_SECONDS: Final = 25.0
 """How long a repeated cancellation is postponed: as long as the block of ``start()`` waits for the same work."""

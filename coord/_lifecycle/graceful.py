@@ -2,7 +2,7 @@
 
 A stop cancels the job's task. The function runs in a subtask, which gets that cancellation only after `FINISH_SECONDS`.
 The subtask stays visible to `asyncio.run`, so a second Ctrl-C cancels it immediately. SIGTERM's exit would do the same,
-also to the tasks that the function has started, and is therefore delayed; see `coord._core.delayed_exit`.
+also to the tasks that the function has started, and is therefore delayed; see `coord._lifecycle.delayed_exit`.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from contextlib import ExitStack
 from typing import Any, Final
 
 from coord._core.callables import async_call, call
-from coord._core.delayed_exit import delay_exit
-from coord._core.signals import terminating
 from coord._core.subtasks import async_call_in_subtask, ended_itself, shield_callers_from_anyio, shielded_from_anyio
+from coord._lifecycle.delayed_exit import delay_exit
+from coord._lifecycle.signals import terminating
 
 FINISH_SECONDS: Final = 5.0
 """How long a stopped coroutine may go on. That leaves half of Docker's ten seconds for the cleanup of a longer one."""
