@@ -20,15 +20,17 @@ block, together with the tasks that it starts. Such code never waits for the exi
 from __future__ import annotations
 
 import asyncio
+import signal
 import weakref
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from coord._core.waiting import shielded
-from coord._lifecycle.signals import exit_replacement, raise_exit
+from coord._lifecycle import work
+from coord._lifecycle.waits import waits
 
-_SETTLE_SECONDS: Final = 0.05
-"""How long the end of a block waits after the exit. A `TaskGroup` repeats the exit's cancellation in that time."""
+EXIT_CODE: Final = 128 + signal.SIGTERM
+"""The exit code that a shell reports for a process killed by SIGTERM."""
 
 _scope: Final = ContextVar[weakref.ref[asyncio.Future[Any]] | None]("coord_scope", default=None)
 
@@ -83,7 +85,7 @@ class DelayedExit:
 
     def _settle_soon(self) -> None:
         # The timer starts only when the loop runs again, which is after `asyncio.run` has cancelled all tasks.
-        self.loop.call_soon(self.loop.call_later, _SETTLE_SECONDS, self._settled.set_result, None)
+        self.loop.call_soon(self.loop.call_later, waits.repeated_cancellation, self._settled.set_result, None)
 
     def _give_way(self) -> None:
         """End step 2 without the exit, because `asyncio.run` is already cancelling all tasks."""
@@ -115,20 +117,12 @@ class _LastTask(asyncio.Task[None]):
         return True
 
 
-class Participant(Protocol):
-    """A background task of an asyncio client, or the ``run()`` of a periodic job."""
-
-    def _prepare_for_exit(self, delayed: DelayedExit) -> None:
-        """Take step 1, and tell `delayed` what to wait for."""
-
-
-participants: Final = weakref.WeakKeyDictionary[Participant, None]()
 _exits: Final = weakref.WeakSet[DelayedExit]()
 
 
-def delay_exit() -> None:
-    """Delay the exit of the running event loop. Only a listener of `terminating` may call this."""
-    exit_replacement.fill(_begin)
+def raise_exit() -> None:
+    """End the process as SIGTERM demands."""
+    raise SystemExit(EXIT_CODE)
 
 
 async def await_delayed_exit() -> None:
@@ -138,9 +132,10 @@ async def await_delayed_exit() -> None:
             await delayed.await_cancellation()
 
 
-def _begin() -> None:
+def begin_delayed_exit() -> None:
+    """Take step 1."""
     delayed = DelayedExit()
-    for participant in list(participants):
+    for participant in list(work.running):
         participant._prepare_for_exit(delayed)
 
     if not delayed._pending:  # the work has ended since the signal

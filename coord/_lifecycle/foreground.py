@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any
 
 from coord._core.subtasks import async_call_in_subtask, shield_caller_from_anyio
-from coord._lifecycle.delayed_exit import DelayedExit, enter_scope, participants
+from coord._lifecycle.delayed_exit import DelayedExit, enter_scope
 from coord._lifecycle.signals import is_terminating
-
-CLEANUP_SECONDS: Final = 25.0
-"""How long a repeated cancellation is postponed: as long as the block of ``start()`` waits for the same work."""
+from coord._lifecycle.waits import waits
+from coord._lifecycle.work import Work, running
 
 
 def call_in_foreground[R](function: Callable[[], R], *, delays_exit: bool = False) -> R:
@@ -44,7 +43,7 @@ async def async_call_in_foreground[R](function: Callable[[], Awaitable[R]], *, d
     return result
 
 
-class _Participant:
+class _Participant(Work):
     """The part of a subtask in a delayed exit."""
 
     _task: asyncio.Task[Any]
@@ -59,18 +58,18 @@ class _Participant:
         assert task is not None
         self._task = task
         enter_scope(task)
-        participants[self] = None
+        running[self] = None
 
     async def leave(self) -> None:
         """Wait for the exit if that has stopped the task, so that the caller does not take it for another end."""
-        participants.pop(self, None)
+        running.pop(self, None)
         if self._delayed_exit is not None:
             await self._delayed_exit.outlast()
 
     def _prepare_for_exit(self, delayed: DelayedExit) -> None:
         if self._task.get_loop() is delayed.loop and self._cancellations.pass_on(self._task, None):
             self._delayed_exit = delayed
-            delayed.wait_for(self._task, CLEANUP_SECONDS)
+            delayed.wait_for(self._task, waits.stopped_work)
 
 
 class _Cancellations:
@@ -86,7 +85,7 @@ class _Cancellations:
         self._has_yielded = False
 
     def pass_on(self, task: asyncio.Task[Any], message: object) -> bool:
-        """Like `Task.cancel`, but give a task that is cleaning up after SIGTERM another `CLEANUP_SECONDS`."""
+        """Like `Task.cancel`, but give a task that is cleaning up after SIGTERM another `waits.stopped_work`."""
         if task.done():
             return False
 
@@ -108,11 +107,11 @@ class _Cancellations:
 
 
 def _cancel_later(task: asyncio.Task[Any], message: object) -> None:
-    """Cancel a subtask after `CLEANUP_SECONDS`. Until then, keep AnyIO from repeating its cancellation."""
+    """Cancel a subtask after `waits.stopped_work`. Until then, keep AnyIO from repeating its cancellation."""
 
     def cancel() -> None:
         task.cancel(message)
         shield_caller_from_anyio(task, shield=False)
 
     shield_caller_from_anyio(task, shield=True)
-    task.get_loop().call_later(CLEANUP_SECONDS, cancel)
+    task.get_loop().call_later(waits.stopped_work, cancel)

@@ -1,6 +1,6 @@
 """Gives the run of a periodic job time to finish when its job is stopped, because no process would repeat that run.
 
-A stop cancels the job's task. The function runs in a subtask, which gets that cancellation only after `FINISH_SECONDS`.
+A stop cancels the job's task. The function runs in a subtask, which gets that cancellation only five seconds later.
 The subtask stays visible to `asyncio.run`, so a second Ctrl-C cancels it immediately. SIGTERM's exit would do the same,
 also to the tasks that the function has started, and is therefore delayed; see `coord._lifecycle.delayed_exit`.
 """
@@ -10,29 +10,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from typing import Any, Final
+from typing import Any
 
 from coord._core.callables import async_call, call
 from coord._core.subtasks import async_call_in_subtask, ended_itself, shield_callers_from_anyio, shielded_from_anyio
-from coord._lifecycle.delayed_exit import delay_exit
-from coord._lifecycle.signals import terminating
-
-FINISH_SECONDS: Final = 5.0
-"""How long a stopped coroutine may go on. That leaves half of Docker's ten seconds for the cleanup of a longer one."""
+from coord._lifecycle.waits import waits
+from coord._lifecycle.work import LEADER, StopRule, Work, running
 
 type OnEnd = Callable[[BaseException | None], None]
 """Receives the exception that a function has raised, or None if it has returned."""
 
-_runs: Final[dict[_Grace, asyncio.AbstractEventLoop]] = {}
-"""The runs in progress, and their event loops."""
+
+def periodic_rule() -> StopRule:
+    """The blocking counterpart of `async_periodic_rule`. A stop never interrupts a thread."""
+    return LEADER
 
 
-def _delay_exit_for_runs() -> None:
-    if asyncio._get_running_loop() in list(_runs.values()):
-        delay_exit()
-
-
-terminating.add(_delay_exit_for_runs)
+def async_periodic_rule() -> StopRule:
+    """Return the rule by which a periodic job is stopped."""
+    return StopRule(finish=waits.periodic_run)
 
 
 def call_with_grace(
@@ -59,7 +55,7 @@ async def async_call_with_grace(
 ) -> None:
     """Call a function, and pass its outcome to `on_end`. Shutdown exceptions propagate instead.
 
-    A cancellation of the caller calls `on_stop`, and reaches the function after `FINISH_SECONDS`, or immediately if
+    A cancellation of the caller calls `on_stop`, and reaches the function after `waits.periodic_run`, or immediately if
     `is_lost`. It is raised once the function has ended, even if that had an outcome.
     """
 
@@ -74,7 +70,7 @@ async def async_call_with_grace(
             on_end(None)
 
     grace = _Grace(is_lost)
-    _runs[grace] = asyncio.get_running_loop()
+    running[grace] = None
     try:
         await async_call_in_subtask(work, _cancel=grace.pass_on, _on_cancel=on_stop)
     except BaseException as error:
@@ -82,18 +78,22 @@ async def async_call_with_grace(
             raise
         on_end(error)
     finally:
-        del _runs[grace]
+        del running[grace]
         grace.end()
 
 
-class _Grace:
-    """Holds back the cancellations of a subtask, until `FINISH_SECONDS` after the first one."""
+class _Grace(Work):
+    """Holds back the cancellations of a subtask, until `waits.periodic_run` after the first one."""
 
     def __init__(self, is_lost: Callable[[], bool]) -> None:
         self._is_lost = is_lost
         self._has_begun = False
         self._has_ended = False
         self._cleanups = ExitStack()
+        self._loop = asyncio.get_running_loop()
+
+    def _is_busy(self, loop: object) -> bool:
+        return loop is self._loop
 
     def pass_on(self, task: asyncio.Task[Any], message: object) -> bool:
         """Like `Task.cancel`, but with the delay."""
@@ -104,7 +104,7 @@ class _Grace:
 
         if not self._has_begun:
             self._has_begun = True
-            timer = task.get_loop().call_later(FINISH_SECONDS, self._cancel, task, message)
+            timer = task.get_loop().call_later(waits.periodic_run, self._cancel, task, message)
             self._cleanups.callback(timer.cancel)
             self._cleanups.enter_context(shield_callers_from_anyio(task))  # AnyIO would keep cancelling, and spin
         return True

@@ -10,8 +10,8 @@ from types import FrameType
 from typing import Any, Final
 
 from coord._core import fork
-from coord._core.atomic import AtomicSlot
-from coord._core.waiting import Listeners
+from coord._lifecycle import work
+from coord._lifecycle.delayed_exit import begin_delayed_exit, raise_exit
 from coord._system.processes import (
     at_fork,
     block_signal,
@@ -21,15 +21,6 @@ from coord._system.processes import (
     system_thread_id,
     unblock_signal,
 )
-
-EXIT_CODE: Final = 128 + signal.SIGTERM
-"""The exit code that a shell reports for a process killed by SIGTERM."""
-
-terminating: Final = Listeners()
-"""Notified inside the signal handler of `exit_on_sigterm`, before anything is unwound."""
-
-exit_replacement: Final = AtomicSlot[Callable[[], None]]()
-"""A listener may put a function here that the event loop calls in place of `raise_exit`; see `delayed_exit.py`."""
 
 _forking_threads: Final[set[int]] = set()  # those that block SIGTERM only until their fork is done
 
@@ -55,26 +46,21 @@ def is_terminating() -> bool:
 
 
 def _leave(*_: object) -> None:
-    """Handle the first SIGTERM: notify `terminating`, then raise `SystemExit`, from the event loop if one runs."""
+    """Handle the first SIGTERM: stop the workers, then raise `SystemExit`, from the event loop if one runs."""
     signal.signal(signal.SIGTERM, _ignore)  # a second one must not interrupt the cleanup
-    terminating.notify()
+    loop = asyncio._get_running_loop()
+    is_busy = work.is_busy(loop)
+    work.terminate()
 
-    try:
-        loop = asyncio.get_running_loop()
-    except RuntimeError:
+    if loop is None:
         call_for_main_thread(raise_exit)
     else:
         # Raising here would interrupt whichever loop callback happens to be running.
-        loop.call_soon_threadsafe(exit_replacement.take() or raise_exit)
+        loop.call_soon_threadsafe(begin_delayed_exit if is_busy else raise_exit)
 
 
 def _ignore(*_: object) -> None:
     """Do nothing. Unlike SIG_IGN, this handler is not inherited by subprocesses."""
-
-
-def raise_exit() -> None:
-    """End the process as SIGTERM demands."""
-    raise SystemExit(EXIT_CODE)
 
 
 class BeforeSigterm:

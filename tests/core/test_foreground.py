@@ -12,8 +12,7 @@ import anyio
 import pytest
 
 import coord
-from coord._client.background import BLOCK_SECONDS
-from coord._lifecycle import foreground
+from coord._lifecycle.waits import waits
 from coord.types import AsyncBackground
 from tests.recipes.event_loop import turns
 from tests.support.waiting import PATIENCE
@@ -63,12 +62,8 @@ def terminate_in_a_task_group(run: Run, clean_up: Work) -> None:
         asyncio.run(main())
 
 
-def test_the_cleanup_has_as_long_as_in_the_block_of_start(run: Run) -> None:
-    assert foreground.CLEANUP_SECONDS == BLOCK_SECONDS
-
-
 def test_the_last_write_succeeds(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", PATIENCE)
+    monkeypatch.setattr(waits, "stopped_work", PATIENCE)
     saved = asyncio.Event()
 
     async def save(guard: coord.aio.Guard) -> None:
@@ -80,7 +75,7 @@ def test_the_last_write_succeeds(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_the_block_of_start_also_waits_beyond_its_warning(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord._client.background.BLOCK_WARNING_SECONDS", 0.01)
+    monkeypatch.setattr(waits, "slow_block", 0.01)
     saved = asyncio.Event()
 
     async def run_in_a_block(client: coord.aio.Client, work: Work) -> None:
@@ -100,7 +95,7 @@ def test_the_block_of_start_also_waits_beyond_its_warning(run: Run, monkeypatch:
 def test_a_later_timeout_still_ends_the_block_of_start(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("coord._client.background.BLOCK_WARNING_SECONDS", 0.01)
+    monkeypatch.setattr(waits, "slow_block", 0.01)
     limits: list[asyncio.Timeout] = []
     finished = asyncio.Event()
 
@@ -122,7 +117,7 @@ def test_a_later_timeout_still_ends_the_block_of_start(
 
 
 def test_the_postponed_cancellation_ends_a_cleanup_that_hangs(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", 0.01)
+    monkeypatch.setattr(waits, "stopped_work", 0.01)
     finished = asyncio.Event()
 
     async def hang(_guard: coord.aio.Guard) -> None:
@@ -155,7 +150,7 @@ async def test_nothing_is_postponed_without_sigterm(run: Run) -> None:
 
 def test_cancelling_all_tasks_counts_as_one_cancellation(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that manages its own event loop often does this from a coroutine."""
-    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", 0)
+    monkeypatch.setattr(waits, "stopped_work", 0)
     finished = asyncio.Event()
 
     async def work(guard: coord.aio.Guard) -> None:
@@ -185,7 +180,7 @@ def test_cancelling_all_tasks_counts_as_one_cancellation(run: Run, monkeypatch: 
 
 
 def test_anyio_does_not_keep_cancelling_during_the_cleanup(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(foreground, "CLEANUP_SECONDS", PATIENCE)
+    monkeypatch.setattr(waits, "stopped_work", PATIENCE)
     cancellations: list[int] = []
 
     async def serve(client: coord.aio.Client) -> None:

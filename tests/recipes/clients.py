@@ -9,6 +9,7 @@ from typing import Any
 import coord
 from coord._client.background import AsyncBackgroundTasks
 from coord._core.coroutines import run_blocking
+from coord._lifecycle.work import INTERNAL
 from coord.errors import ClosedError
 from tests.support.direct_backend import DirectBackend, Sandbox
 
@@ -18,7 +19,7 @@ class Client(DirectBackend):
 
     timeout: float | None = 5.0
 
-    def _background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
         return IdleHandle(program(self))
 
 
@@ -51,7 +52,7 @@ class ThreadedClient(Client):
         self.turn = threading.Semaphore(0)
         self.stopping = False
 
-    def _background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
         self.stopping = False
         return ThreadHandle(self, program(self))
 
@@ -92,8 +93,8 @@ class AsyncioClient(Client):
         super().__init__(sandbox, number)
         self.programs = AsyncBackgroundTasks(self)
 
-    def _background(self, program: Any, *, name: str) -> Any:
-        return self.programs.start(program, name=name)
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
+        return self.programs.start(program, name=name, rule=rule)
 
     async def _wait(self, attempt: Any, listen: Any, *, until: float | None, session: Any = None) -> Any:
         while True:

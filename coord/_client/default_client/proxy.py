@@ -7,6 +7,7 @@ from collections.abc import Callable
 from coord._client.background import AsyncBackgroundTask, TaskFunction
 from coord._client.client import AsyncClient
 from coord._client.network_backend import AsyncBackend
+from coord._lifecycle.work import INTERNAL, StopRule
 from coord.recipes._methods import AsyncRecipes
 
 
@@ -32,5 +33,5 @@ class AsyncDefaultClient(AsyncRecipes):
         """See `AsyncClient.timeout`."""
         return self._client().timeout
 
-    def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        return self._client()._background(function, name=name)
+    def _background(self, function: TaskFunction, *, name: str, rule: StopRule = INTERNAL) -> AsyncBackgroundTask:
+        return self._client()._background(function, name=name, rule=rule)

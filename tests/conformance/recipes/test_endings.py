@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import coord
+from coord._lifecycle.waits import waits
 from coord.errors import LeaseLost
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -74,7 +75,7 @@ class Trial:
 @pytest.fixture
 def trial(other: coord.Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Trial]:
     monkeypatch.setattr("coord._client.leases.thread.PINS_SECONDS", 0.02)
-    monkeypatch.setattr("coord._client.background.STOP_SECONDS", 0.05)
+    monkeypatch.setattr(waits, "stopped_task", 0.05)
     other.queue("x").put("item")
 
     made = Trial(other)

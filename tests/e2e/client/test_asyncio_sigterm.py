@@ -19,7 +19,7 @@ COMMON = """
 import asyncio, contextlib, logging, signal, sys
 
 import coord
-from coord._client import background
+from coord._lifecycle.waits import waits
 
 endpoint, namespace, main, *arguments = sys.argv[1:]
 coord.configure(endpoint, namespace=namespace, timeout=20)
@@ -118,12 +118,12 @@ async def protect(leader):
 @pytest.mark.parametrize("kind", ["lead", "periodic"])
 @pytest.mark.parametrize("way", ["close", "stop"])
 def test_stopping_does_not_cut_the_cleanup_that_sigterm_has_begun(run: Run, way: str, kind: str) -> None:
-    assert run(LEADERS + "background.CLEANUP_SECONDS = 30\n", way, kind) == ["saved"]
+    assert run(LEADERS + "waits.cancelled_cleanup = 30\n", way, kind) == ["saved"]
 
 
 @pytest.mark.parametrize(("kind", "lines"), [("hang", []), ("swallow", []), ("protect", ["saved"])])
 def test_the_postponed_cancellation_is_repeated_only_if_it_is_swallowed(run: Run, kind: str, lines: list[str]) -> None:
-    quick = "background.CLEANUP_SECONDS = background._INSIST_SECONDS = 0.02\n"
+    quick = "waits.cancelled_cleanup = waits.swallowed_cancellation = 0.02\n"
     assert run(LEADERS + quick, "close", kind) == lines
 
 
@@ -230,7 +230,7 @@ async def failing_body():
             raise LookupError("the cleanup has failed")
 
 async def stubborn_body():
-    background.BLOCK_SECONDS = 0.1
+    waits.stopped_work = 0.1
     async with await start():
         may_finish.set()
         try:

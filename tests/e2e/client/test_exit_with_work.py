@@ -29,12 +29,12 @@ def pause(message):
 atexit.register(pause, "shutdown is over")
 
 import coord
-from coord._client import background
+from coord._lifecycle.waits import waits
 
 endpoint, namespace, kind = sys.argv[1:]
 coord.configure(endpoint, namespace=namespace, timeout=20)
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
-background.STOP_SECONDS = 0.05
+waits.stopped_task = 0.05
 
 began = threading.Event()
 may_return = threading.Event()
@@ -160,7 +160,7 @@ def work(leader):
     except coord.ClosedError:
         leader.put("checkpoint")
 
-background.STOP_SECONDS = 0.5  # lets the leader reach its wait
+waits.stopped_task = 0.5  # lets the leader reach its wait
 start(coord, work)
 """
 
@@ -186,7 +186,7 @@ def test_the_exit_wakes_a_leader_that_waits_for_a_view(launch: Launch, observer:
 
 STUCK_JOB = """
 handle = start(coord, wait_for_permission, grace=1000)
-background.STOP_SECONDS = 100
+waits.stopped_task = 100
 
 # Waits for the worker advance a clock instead of taking time.
 class Clock:

@@ -10,9 +10,9 @@ from tests.support.waiting import PATIENCE
 PROGRAM = """
 import asyncio, sys, threading, time
 import coord
-from coord._client import background
+from coord._lifecycle.waits import waits
 
-background.STOP_SECONDS = 0.01
+waits.stopped_task = 0.01
 url, started = sys.argv[1], threading.Event()
 
 def job(held):

@@ -14,10 +14,10 @@ from tests.e2e.support.subprocesses import Subprocess, python
 
 PROGRAM = """
 import asyncio, signal, sys, time, anyio, coord
-from coord._lifecycle import graceful
+from coord._lifecycle.waits import waits
 from coord.integrations.fastapi import Coord
 
-shape, seconds, graceful.FINISH_SECONDS = sys.argv[1], float(sys.argv[2]), float(sys.argv[3])
+shape, seconds, waits.periodic_run = sys.argv[1], float(sys.argv[2]), float(sys.argv[3])
 began = asyncio.Event()
 job = coord.aio.every("0 2 1 1 *", name="job", guard="held", ttl=60)
 

@@ -43,9 +43,9 @@ def post_worker_init(worker):
     worker.log.info("Worker ready")
 """
 PATIENT_EXIT = """
-from coord._client import background
+from coord._lifecycle.waits import waits
 
-background.STOP_SECONDS = 20  # on a busy machine, the exit could otherwise cut the handover short
+waits.stopped_task = 20  # on a busy machine, the exit could otherwise cut the handover short
 """
 
 

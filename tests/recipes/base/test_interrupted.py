@@ -21,6 +21,7 @@ import pytest
 
 from coord._client.background import AsyncBackgroundTasks
 from coord._core.coroutines import run_blocking
+from coord._lifecycle.work import INTERNAL
 from coord.errors import ClosedError, NoInstances
 from coord.ops import Get
 from coord.recipes._base import admission
@@ -132,7 +133,7 @@ class Client(DirectBackend, Recipes):
         self.programs: list[Any] = []
         self.stopped: list[Any] = []
 
-    def _background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
         self.programs.append(program)
         return self
 
@@ -213,8 +214,8 @@ class AsyncClient(DirectBackend, AsyncRecipes):
         self.prepared = prepared
         self.programs = AsyncBackgroundTasks(self)
 
-    def _background(self, program: Any, *, name: str) -> Any:
-        return self.programs.start(program, name=name)
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
+        return self.programs.start(program, name=name, rule=rule)
 
     async def range(self, request: Any, *, deadline: float | None) -> Any:
         await asyncio.sleep(0)

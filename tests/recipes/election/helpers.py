@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from coord._lifecycle.work import INTERNAL
 from coord.ops import Put, Txn
 from tests.support.direct_backend import DirectBackend, Sandbox
 
@@ -11,7 +12,7 @@ class Client(DirectBackend):
 
     timeout: float | None = 5.0
 
-    def _background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
         raise AssertionError(name)
 
 

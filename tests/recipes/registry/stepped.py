@@ -3,6 +3,7 @@
 from typing import Any
 
 from coord._core.coroutines import run_blocking
+from coord._lifecycle.work import INTERNAL
 from coord.errors import CallTimeout
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance
@@ -32,7 +33,7 @@ class Client(DirectBackend):
         super().__init__(sandbox, number)
         self.handles: list[Handle] = []
 
-    def _background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
         self.handles.append(self.handle(name, program))
         return self.handles[-1]
 

@@ -16,6 +16,7 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
+from coord._lifecycle.work import INTERNAL
 from coord.errors import ClosedError, UsageError
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import async_instances
@@ -198,7 +199,7 @@ class Client(DirectBackend):
     def __init__(self) -> None:
         super().__init__(Sandbox(), 1)
 
-    def _background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
         program(self).close()
         return self
 

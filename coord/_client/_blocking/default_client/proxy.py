@@ -8,6 +8,7 @@ from collections.abc import Callable
 from coord._client._blocking.client import Client
 from coord._client.background import BackgroundTask, TaskFunction
 from coord._client.network_backend import BlockingBackend
+from coord._lifecycle.work import INTERNAL, StopRule
 from coord.recipes._blocking._methods import Recipes
 
 
@@ -33,5 +34,5 @@ class DefaultClient(Recipes):
         """See `Client.timeout`."""
         return self._client().timeout
 
-    def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        return self._client()._background(function, name=name)
+    def _background(self, function: TaskFunction, *, name: str, rule: StopRule = INTERNAL) -> BackgroundTask:
+        return self._client()._background(function, name=name, rule=rule)
