@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import weakref
+from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -54,6 +55,7 @@ class DelayedExit:
         self.loop = asyncio.get_running_loop()
         self._pending: set[asyncio.Future[Any]] = set()
         self._settled = self.loop.create_future()  # not a task, so the exit does not cancel it
+        self._parked: dict[asyncio.Task[Any], asyncio.Future[None]] = {}  # the tasks in `outlast`, and what they await
         self._cancelled_tasks: asyncio.Future[set[asyncio.Task[Any]]] = self.loop.create_future()
         self._last_task = _LastTask(self)
 
@@ -65,11 +67,15 @@ class DelayedExit:
 
     async def outlast(self) -> None:
         """Wait for the exit, unless that waits for the caller. Cancellations are merged, and raised afterwards."""
-        if current_scope() not in self._pending:
-            await shielded(self._settled)
+        task = asyncio.current_task()
+        if task is None or current_scope() in self._pending or self._settled.done():
+            return
+
+        self._parked[task] = self.loop.create_future()
+        await shielded(self._parked[task])
 
     async def await_cancellation(self) -> None:
-        """Like `outlast`, but a cancellation ends the wait."""
+        """Wait for the exit, unless that waits for the caller. A cancellation ends the wait."""
         if current_scope() not in self._pending:
             await asyncio.wait([self._settled])
 
@@ -85,7 +91,20 @@ class DelayedExit:
 
     def _settle_soon(self) -> None:
         # The timer starts only when the loop runs again, which is after `asyncio.run` has cancelled all tasks.
-        self.loop.call_soon(self.loop.call_later, waits.repeated_cancellation, self._settled.set_result, None)
+        self.loop.call_soon(self.loop.call_later, waits.repeated_cancellation, self._release_outermost)
+
+    def _release_outermost(self) -> None:
+        """Let the parked tasks go on, each only after those that await it.
+
+        The parent of a `TaskGroup` cancels its tasks once it goes on. That must not interrupt their cleanups.
+        """
+        if not self._settled.done():
+            self._settled.set_result(None)
+
+        for task in [task for task in self._parked if self._parked.keys().isdisjoint(_awaiters(task))]:
+            self._parked.pop(task).set_result(None)
+        if self._parked:
+            self._settle_soon()
 
     def _give_way(self) -> None:
         """End step 2 without the exit, because `asyncio.run` is already cancelling all tasks."""
@@ -99,6 +118,15 @@ class DelayedExit:
             await asyncio.wait(tasks)
         await self.loop.shutdown_asyncgens()  # the exit makes `asyncio.run` skip this
         self.loop.call_soon(raise_exit)
+
+
+def _awaiters(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
+    """Yield whatever awaits a task, directly or not. That includes the parent of its `TaskGroup`, from the start."""
+    graphs = [graph] if (graph := asyncio.capture_call_graph(task)) else []
+    while graphs:
+        for graph in graphs.pop().awaited_by:
+            graphs.append(graph)
+            yield graph.future
 
 
 class _LastTask(asyncio.Task[None]):

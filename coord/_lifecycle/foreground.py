@@ -18,22 +18,21 @@ from coord._lifecycle.waits import waits
 from coord._lifecycle.work import Work, running
 
 
-def call_in_foreground[R](function: Callable[[], R], *, delays_exit: bool = False) -> R:
+def call_in_foreground[R](function: Callable[[], R]) -> R:
     """The blocking counterpart of `async_call_in_foreground`. SIGTERM interrupts blocking code only once."""
     return function()
 
 
-async def async_call_in_foreground[R](function: Callable[[], Awaitable[R]], *, delays_exit: bool = False) -> R:
+async def async_call_in_foreground[R](function: Callable[[], Awaitable[R]]) -> R:
     """Call a function, and postpone all but its first cancellation once SIGTERM has arrived.
 
-    With `delays_exit`, a delayed exit stops the function and waits for it, as it does for the work of ``start()``.
+    A delayed exit stops the function and waits for it, as it does for the work of ``start()``.
     """
     cancellations = _Cancellations()
     participant = _Participant(cancellations)
 
     async def work() -> R:
-        if delays_exit:
-            participant.join()
+        participant.join()
         return await function()
 
     try:
