@@ -1,6 +1,6 @@
 """Gives the run of a periodic job time to finish when its job is stopped, because no process would repeat that run.
 
-A stop cancels the job's task. The function runs in a subtask, which gets that cancellation only five seconds later.
+A stop cancels the job's task. The function runs in a subtask, which gets that cancellation only after its `Allowance`.
 The subtask stays visible to `asyncio.run`, so a second Ctrl-C cancels it immediately. SIGTERM's exit would do the same,
 also to the tasks that the function has started, and is therefore delayed; see `coord._lifecycle.delayed_exit`.
 """
@@ -14,8 +14,9 @@ from typing import Any
 
 from coord._core.callables import async_call, call
 from coord._core.subtasks import async_call_in_subtask, ended_itself, shield_callers_from_anyio, shielded_from_anyio
+from coord._lifecycle.allowance import Allowance
 from coord._lifecycle.waits import waits
-from coord._lifecycle.work import LEADER, StopRule, Work, running
+from coord._lifecycle.work import LEADER, StopRule, running
 
 type OnEnd = Callable[[BaseException | None], None]
 """Receives the exception that a function has raised, or None if it has returned."""
@@ -55,7 +56,7 @@ async def async_call_with_grace(
 ) -> None:
     """Call a function, and pass its outcome to `on_end`. Shutdown exceptions propagate instead.
 
-    A cancellation of the caller calls `on_stop`, and reaches the function after `waits.periodic_run`, or immediately if
+    A cancellation of the caller calls `on_stop`, and reaches the function after its `Allowance`, or immediately if
     `is_lost`. It is raised once the function has ended, even if that had an outcome.
     """
 
@@ -70,7 +71,6 @@ async def async_call_with_grace(
             on_end(None)
 
     grace = _Grace(is_lost)
-    running[grace] = None
     try:
         await async_call_in_subtask(work, _cancel=grace.pass_on, _on_cancel=on_stop)
     except BaseException as error:
@@ -79,44 +79,44 @@ async def async_call_with_grace(
         on_end(error)
     finally:
         del running[grace]
-        grace.end()
+        grace.close()
 
 
-class _Grace(Work):
-    """Holds back the cancellations of a subtask, until `waits.periodic_run` after the first one."""
+class _Grace(Allowance):
+    """Holds back the cancellations of a subtask until the allowance is over."""
 
     def __init__(self, is_lost: Callable[[], bool]) -> None:
         self._is_lost = is_lost
-        self._has_begun = False
-        self._has_ended = False
-        self._cleanups = ExitStack()
-        self._loop = asyncio.get_running_loop()
+        self._holding: ExitStack | None = None
+        super().__init__(waits.periodic_run)
 
     def _is_busy(self, loop: object) -> bool:
         return loop is self._loop
 
     def pass_on(self, task: asyncio.Task[Any], message: object) -> bool:
         """Like `Task.cancel`, but with the delay."""
+
+        def cancel() -> bool:
+            self.close()
+            return task.cancel(message)
+
         # `asyncio.run` cancels all tasks while the loop is stopped. That reaches the subtask directly, so a timer would
         # only interrupt its cleanup.
-        if self._has_ended or self._is_lost() or not task.get_loop().is_running():
-            return self._cancel(task, message)
+        if self.over.fired or self._is_lost() or not self._loop.is_running():
+            return cancel()
 
-        if not self._has_begun:
-            self._has_begun = True
-            timer = task.get_loop().call_later(waits.periodic_run, self._cancel, task, message)
-            self._cleanups.callback(timer.cancel)
-            self._cleanups.enter_context(shield_callers_from_anyio(task))  # AnyIO would keep cancelling, and spin
+        if self._holding is None:
+            self._holding = ExitStack()
+            self._holding.callback(self.over.listen(cancel))
+            self._holding.enter_context(shield_callers_from_anyio(task))  # AnyIO would keep cancelling, and spin
+            self.begin()
         return True
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Stop holding back cancellations."""
-        self._has_ended = True
-        self._cleanups.close()
-
-    def _cancel(self, task: asyncio.Task[Any], message: object) -> bool:
+        if self._holding is not None:
+            self._holding.close()
         self.end()
-        return task.cancel(message)
 
 
 def call_uninterrupted(function: Callable[[], object]) -> None:

@@ -1,0 +1,76 @@
+"""How long the jobs of an asyncio worker, or the run of a periodic job, may go on after a stop."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from contextvars import ContextVar
+from typing import Final, Protocol
+
+from coord._core.waiting import OneShotEvent
+from coord._lifecycle.work import Work, running
+
+
+class Guard(Protocol):
+    """An asyncio guard, whose block may enclose work."""
+
+    def _has_block(self) -> bool:
+        """Return whether a task is inside the block."""
+        ...
+
+    def _has_lost_block(self) -> bool:
+        """Return whether a loss has cancelled the block, and that is still running."""
+        ...
+
+
+type _Guards = tuple[weakref.ref[Guard], ...]
+
+_enclosing: Final = ContextVar[_Guards]("coord_guards", default=())
+
+
+def enclose(guard: Guard) -> None:
+    """Record that the current task, and those that it starts, are inside the block of `guard`."""
+    _enclosing.set(tuple(map(weakref.ref, [*_open(_enclosing.get()), guard])))
+
+
+def _open(references: _Guards) -> list[Guard]:
+    return [guard for reference in references if (guard := reference()) is not None and guard._has_block()]
+
+
+def notice_loss() -> None:
+    """End the allowances inside a block that a loss has just cancelled."""
+    for work in list(running):
+        if isinstance(work, Allowance) and work._loop is asyncio.get_running_loop():
+            work._end_if_lost()
+
+
+class Allowance(Work):
+    """The time that stopped work gets to finish.
+
+    Attributes:
+        over: Fires once that time is up, or when a guard around the work is lost.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self.over = OneShotEvent()
+        self._seconds = seconds
+        self._has_begun = False
+        self._guards = _enclosing.get()
+        self._loop = asyncio.get_running_loop()
+        running[self] = None
+
+    def begin(self) -> None:
+        """Start the time, unless it has started."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._loop.call_later(self._seconds, self.end)
+        self._end_if_lost()
+
+    def end(self) -> None:
+        """Fire `over`, unless it has fired."""
+        if not self.over.fired:
+            self.over.fire()
+
+    def _end_if_lost(self) -> None:
+        if self._has_begun and any(guard._has_lost_block() for guard in _open(self._guards)):
+            self.end()
