@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final, Protocol
 
@@ -45,7 +47,7 @@ def notice_loss() -> None:
 
 
 class Allowance(Work):
-    """The time that stopped work gets to finish.
+    """The time that work gets to finish. It begins with a stop or with SIGTERM, whichever comes first.
 
     Attributes:
         over: Fires once that time is up, or when a guard around the work is lost.
@@ -74,3 +76,10 @@ class Allowance(Work):
     def _end_if_lost(self) -> None:
         if self._has_begun and any(guard._has_lost_block() for guard in _open(self._guards)):
             self.end()
+
+    def _terminate(self) -> None:
+        self._call_soon(self.begin)
+
+    def _call_soon(self, function: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the loop was closed
+            self._loop.call_soon_threadsafe(function)

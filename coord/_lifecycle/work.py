@@ -57,7 +57,7 @@ def is_busy(loop: object) -> bool:
 
 
 def terminate() -> None:
-    """Stop all workers together, so that their grace periods overlap."""
+    """Stop all workers and begin all allowances together, so that their times overlap."""
     for work in list(running):
         work._terminate()
 
