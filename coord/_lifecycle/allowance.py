@@ -50,7 +50,7 @@ class Allowance(Work):
     """The time that work gets to finish. It begins with a stop or with SIGTERM, whichever comes first.
 
     Attributes:
-        over: Fires once that time is up, or when a guard around the work is lost.
+        over: Fires once that time is up, on a second SIGTERM, or when a guard around the work is lost.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -79,6 +79,9 @@ class Allowance(Work):
 
     def _terminate(self) -> None:
         self._call_soon(self.begin)
+
+    def _hurry(self) -> None:
+        self._call_soon(self.end)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # the loop was closed

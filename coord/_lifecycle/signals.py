@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
+import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
@@ -22,6 +23,7 @@ from coord._system.processes import (
     unblock_signal,
 )
 
+_terminated_at = 0.0  # when `_leave` was called
 _forking_threads: Final[set[int]] = set()  # those that block SIGTERM only until their fork is done
 
 
@@ -31,7 +33,7 @@ def exit_on_sigterm() -> None:
     By default, SIGTERM kills a Python process immediately, and its locks remain held until their leases expire. After
     this call, SIGTERM raises `SystemExit` with status 143 in the main thread. Under `asyncio.run`, the running jobs of
     queue workers first get their grace period, and a run of a periodic job gets five seconds. Then all tasks are
-    cancelled and awaited. A second SIGTERM does not interrupt the cleanup.
+    cancelled and awaited. A second SIGTERM cancels those jobs and runs, but does not interrupt the cleanup.
 
     Call this function at startup. It has no effect outside the main thread, or if SIGTERM already has a handler.
     The ``run()`` methods of scheduled jobs call it automatically. Child processes do not inherit the handler.
@@ -42,12 +44,14 @@ def exit_on_sigterm() -> None:
 
 def is_terminating() -> bool:
     """Return whether the handler of `exit_on_sigterm` has begun to end the process."""
-    return signal.getsignal(signal.SIGTERM) is _ignore
+    return signal.getsignal(signal.SIGTERM) is _hurry
 
 
 def _leave(*_: object) -> None:
     """Handle the first SIGTERM: stop the workers, then raise `SystemExit`, from the event loop if one runs."""
-    signal.signal(signal.SIGTERM, _ignore)  # a second one must not interrupt the cleanup
+    global _terminated_at
+    _terminated_at = time.monotonic()
+    signal.signal(signal.SIGTERM, _hurry)  # a second one must not interrupt the cleanup
     loop = asyncio._get_running_loop()
     is_busy = work.is_busy(loop)
     work.terminate()
@@ -59,8 +63,9 @@ def _leave(*_: object) -> None:
         loop.call_soon_threadsafe(begin_delayed_exit if is_busy else raise_exit)
 
 
-def _ignore(*_: object) -> None:
-    """Do nothing. Unlike SIG_IGN, this handler is not inherited by subprocesses."""
+def _hurry(*_: object) -> None:
+    """Handle any further SIGTERM."""
+    work.hurry(_terminated_at)
 
 
 class BeforeSigterm:
@@ -74,12 +79,14 @@ class BeforeSigterm:
     Args:
         begin: Called in the main thread when the signal arrives. It should start the work and return immediately. Call
             `done` when the work has finished.
+        skip: Called with the time of the first signal if a second one arrives before `done`.
     """
 
-    def __init__(self, begin: Callable[[], object]) -> None:
+    def __init__(self, begin: Callable[[], object], skip: Callable[[float], object] | None = None) -> None:
         self._begin = begin
+        self._skip = skip
         self._generation = fork.generation()
-        self._begun = False
+        self._begun_at: float | None = None
         self._done = False
         self._handler: Any = None  # the application's own handler
 
@@ -95,7 +102,9 @@ class BeforeSigterm:
     def done(self) -> None:
         """Forward the signal if it has arrived. Safe to call from any thread."""
         self._done = True
-        if self._begun and not _belongs_to_loop(self._handler):
+
+        # If a second signal has already gone through, this one would count as a third, and end the allowances.
+        if self._begun_at is not None and not _belongs_to_loop(self._handler) and not is_terminating():
             signal_main_thread(signal.SIGTERM)
 
     def remove(self) -> None:
@@ -106,12 +115,17 @@ class BeforeSigterm:
     def _handle(self, number: int, frame: FrameType | None) -> None:
         """Begin the work on the first SIGTERM. Pass any other one to the application's handler."""
         # A forked child inherits the handler, but not the work.
-        if not self._begun and not self._done and fork.generation() == self._generation:
-            self._begun = True
-            if _belongs_to_loop(self._handler):
-                self._handler(number, frame)  # it may be another `BeforeSigterm`, which gets no later signal
-            self._begin()
-        elif callable(self._handler):
+        if not self._done and fork.generation() == self._generation:
+            if self._begun_at is None:
+                self._begun_at = time.monotonic()
+                if _belongs_to_loop(self._handler):
+                    self._handler(number, frame)  # it may be another `BeforeSigterm`, which gets no later signal
+                self._begin()
+                return
+            if self._skip is not None:
+                self._skip(self._begun_at)
+
+        if callable(self._handler):
             self._handler(number, frame)
 
 
@@ -133,7 +147,7 @@ def _belongs_to_loop(handler: object) -> bool:
 
 def _has_our_handler() -> bool:
     """Return whether SIGTERM ends up in the handler of `exit_on_sigterm`."""
-    return _final_handler(signal.getsignal(signal.SIGTERM)) in (_leave, _ignore)
+    return _final_handler(signal.getsignal(signal.SIGTERM)) in (_leave, _hurry)
 
 
 def _block_before_fork() -> None:

@@ -31,6 +31,9 @@ class _Waits:
     swallowed_cancellation: float = 0.5
     """For a cancellation to end a task, before checking whether the task has swallowed it."""
 
+    signal_echo: float = 0.25
+    """For a copy of the first SIGTERM, which does not count as a second: ``timeout`` also signals its process group."""
+
     repeated_cancellation: float = 0.05
     """For a `TaskGroup` to repeat the exit's cancellation, before a task goes on from the end of its block."""
 

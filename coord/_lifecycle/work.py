@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Collection
 from typing import Any, Final, NamedTuple
+
+from coord._lifecycle.waits import waits
 
 
 class StopRule(NamedTuple):
@@ -40,6 +43,9 @@ class Work:
     def _terminate(self) -> None:
         """React to SIGTERM, even if the ``run()`` of a worker holds the exit back. A signal handler calls this."""
 
+    def _hurry(self) -> None:
+        """React to a second SIGTERM. A signal handler calls this."""
+
     def _prepare_for_exit(self, _delayed: Any, /) -> None:
         """Take step 1 of a `DelayedExit`, and tell it what to wait for."""
 
@@ -60,6 +66,13 @@ def terminate() -> None:
     """Stop all workers and begin all allowances together, so that their times overlap."""
     for work in list(running):
         work._terminate()
+
+
+def hurry(first_signal_at: float) -> None:
+    """End all allowances because of a further SIGTERM, unless that is only an echo of the first."""
+    if time.monotonic() > first_signal_at + waits.signal_echo:
+        for work in list(running):
+            work._hurry()
 
 
 async def await_jobs() -> None:
