@@ -15,6 +15,8 @@ interrupt their cleanups, so it is raised after them.
 
 A *scope* is code that step 2 may wait for: the task of a worker, a leader or a periodic job, or the body of a worker's
 block, together with the tasks that it starts. Such code never waits for the exit, because that would be a deadlock.
+An older task that a scope has cancelled and awaits goes on too, but only once the jobs and runs have ended, because it
+may close what they use.
 """
 
 from __future__ import annotations
@@ -43,7 +45,10 @@ def enter_scope(end: asyncio.Future[Any]) -> None:
 
 def current_scope() -> asyncio.Future[Any] | None:
     """Return the future that ends the caller's scope, or None outside of one."""
-    reference = _scope.get()
+    return _resolve(_scope.get())
+
+
+def _resolve(reference: weakref.ref[asyncio.Future[Any]] | None) -> asyncio.Future[Any] | None:
     end = None if reference is None else reference()
     return None if end is None or end.done() else end
 
@@ -56,6 +61,7 @@ class DelayedExit:
         self._pending: set[asyncio.Future[Any]] = set()
         self._settled = self.loop.create_future()  # not a task, so the exit does not cancel it
         self._parked: dict[asyncio.Task[Any], asyncio.Future[None]] = {}  # the tasks in `outlast`, and what they await
+        self._cancelled_blocks: set[asyncio.Task[Any]] = set()
         self._cancelled_tasks: asyncio.Future[set[asyncio.Task[Any]]] = self.loop.create_future()
         self._last_task = _LastTask(self)
 
@@ -64,6 +70,12 @@ class DelayedExit:
         self._pending.add(end)
         end.add_done_callback(self._stop_waiting_for)
         self.loop.call_later(seconds, self._stop_waiting_for, end)
+
+    def cancel_block(self, task: asyncio.Task[Any], left: asyncio.Future[None]) -> None:
+        """Cancel the task inside a worker's block, and delay the exit until it has `left` the block's body."""
+        if task.cancel():
+            self._cancelled_blocks.add(task)
+            self.wait_for(left, waits.stopped_work)
 
     async def outlast(self) -> None:
         """Wait for the exit, unless that waits for the caller. Cancellations are merged, and raised afterwards."""
@@ -78,6 +90,25 @@ class DelayedExit:
         """Wait for the exit, unless that waits for the caller. A cancellation ends the wait."""
         if current_scope() not in self._pending:
             await asyncio.wait([self._settled])
+
+    def _release_awaited(self) -> None:
+        """Let the parked tasks go on that would otherwise keep a scope from ending. Repeat this until the exit."""
+        if not self._pending:
+            return
+        self.loop.call_later(waits.awaited_task, self._release_awaited)
+
+        if not work.is_busy(self.loop):
+            for task in list(filter(self._holds_up_a_scope, self._parked)):
+                self._parked.pop(task).set_result(None)
+
+    def _holds_up_a_scope(self, task: asyncio.Task[Any]) -> bool:
+        # A scope that really awaits the task has passed its cancellation on. The mere parent of a `TaskGroup` has not.
+        own_cancellations = 1 if task in self._cancelled_blocks else 0
+        if task.cancelling() <= own_cancellations:
+            return False
+
+        awaiters = [awaiter for awaiter in _awaiters(task) if isinstance(awaiter, asyncio.Task)]
+        return any(_resolve(awaiter.get_context().get(_scope)) in self._pending for awaiter in awaiters)
 
     def _stop_waiting_for(self, end: asyncio.Future[Any]) -> None:
         """Exit if this was the last scope. As a callback, it does so before a task that waits for `end` continues."""
@@ -169,3 +200,4 @@ def begin_delayed_exit() -> None:
     if not delayed._pending:  # the work has ended since the signal
         raise_exit()
     _exits.add(delayed)
+    delayed._release_awaited()

@@ -31,6 +31,9 @@ class _Waits:
     swallowed_cancellation: float = 0.5
     """For a cancellation to end a task, before checking whether the task has swallowed it."""
 
+    awaited_task: float = 0.1
+    """For a change in what awaits a task, before the delayed exit checks again whether it holds that task up."""
+
     signal_echo: float = 0.25
     """For a copy of the first SIGTERM, which does not count as a second: ``timeout`` also signals its process group."""
 
