@@ -11,25 +11,25 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from coord._core.subtasks import async_call_in_subtask, shield_caller_from_anyio
+from coord._core.subtasks import async_call_in_subtask, is_calling, shield_caller_from_anyio, shielded_from_anyio
 from coord._lifecycle.delayed_exit import DelayedExit, enter_scope
 from coord._lifecycle.signals import is_terminating
 from coord._lifecycle.waits import waits
-from coord._lifecycle.work import Work, running
+from coord._lifecycle.work import StopRule, Work, running
 
 
-def call_in_foreground[R](function: Callable[[], R]) -> R:
+def call_in_foreground[R](function: Callable[[], R], _backend: object, _rule: StopRule) -> R:
     """The blocking counterpart of `async_call_in_foreground`. SIGTERM interrupts blocking code only once."""
     return function()
 
 
-async def async_call_in_foreground[R](function: Callable[[], Awaitable[R]]) -> R:
+async def async_call_in_foreground[R](function: Callable[[], Awaitable[R]], backend: object, rule: StopRule) -> R:
     """Call a function, and postpone all but its first cancellation once SIGTERM has arrived.
 
     A delayed exit stops the function and waits for it, as it does for the work of ``start()``.
     """
     cancellations = _Cancellations()
-    participant = _Participant(cancellations)
+    participant = _Participant(cancellations, backend, rule)
 
     async def work() -> R:
         participant.join()
@@ -42,13 +42,27 @@ async def async_call_in_foreground[R](function: Callable[[], Awaitable[R]]) -> R
     return result
 
 
+async def await_cleanups(backend: object) -> None:
+    """Wait for the cancelled ``run()`` calls of a client that is closing. `asyncio.gather` does not wait for them.
+
+    The wait is shorter than that of a block, because a cleanup may be waiting for something that follows the close.
+    """
+    runs = [work for work in list(running) if isinstance(work, _Participant) and work._is_cleaning_up(backend)]
+    if runs:
+        timeout = max(run._rule.finish for run in runs) + waits.cancelled_cleanup
+        with shielded_from_anyio():
+            await asyncio.wait([run._task for run in runs], timeout=timeout)
+
+
 class _Participant(Work):
-    """The part of a subtask in a delayed exit."""
+    """The part of a subtask in a delayed exit, and in the closing of its client."""
 
     _task: asyncio.Task[Any]
 
-    def __init__(self, cancellations: _Cancellations) -> None:
+    def __init__(self, cancellations: _Cancellations, backend: object, rule: StopRule) -> None:
         self._cancellations = cancellations
+        self._backend = backend
+        self._rule = rule
         self._delayed_exit: DelayedExit | None = None
 
     def join(self) -> None:
@@ -65,6 +79,10 @@ class _Participant(Work):
         if self._delayed_exit is not None:
             await self._delayed_exit.outlast()
 
+    def _is_cleaning_up(self, backend: object) -> bool:
+        """Return whether this has been cancelled, belongs to a client, and is not itself closing that."""
+        return self._backend is backend and self._cancellations.has_begun and not is_calling(self._task)
+
     def _prepare_for_exit(self, delayed: DelayedExit) -> None:
         if self._task.get_loop() is delayed.loop and self._cancellations.pass_on(self._task, None):
             self._delayed_exit = delayed
@@ -79,7 +97,7 @@ class _Cancellations:
     """
 
     def __init__(self) -> None:
-        self._has_begun = False
+        self.has_begun = False
         self._first_canceller: asyncio.Task[Any] | None = None  # None for code outside a task, as in `asyncio.run`
         self._has_yielded = False
 
@@ -90,8 +108,8 @@ class _Cancellations:
 
         loop = task.get_loop()
         canceller = asyncio.current_task(loop)
-        if not self._has_begun:
-            self._has_begun = True
+        if not self.has_begun:
+            self.has_begun = True
             self._first_canceller = canceller
             loop.call_soon(self._record_yield)
 
