@@ -107,8 +107,7 @@ class DelayedExit:
         if task.cancelling() <= own_cancellations:
             return False
 
-        awaiters = [awaiter for awaiter in _awaiters(task) if isinstance(awaiter, asyncio.Task)]
-        return any(_resolve(awaiter.get_context().get(_scope)) in self._pending for awaiter in awaiters)
+        return any(_resolve(awaiter.get_context().get(_scope)) in self._pending for awaiter in _awaiters(task))
 
     def _stop_waiting_for(self, end: asyncio.Future[Any]) -> None:
         """Exit if this was the last scope. As a callback, it does so before a task that waits for `end` continues."""
@@ -151,12 +150,18 @@ class DelayedExit:
         self.loop.call_soon(raise_exit)
 
 
-def _awaiters(task: asyncio.Task[Any]) -> Iterator[asyncio.Future[Any]]:
-    """Yield whatever awaits a task, directly or not. That includes the parent of its `TaskGroup`, from the start."""
-    graphs = [graph] if (graph := asyncio.capture_call_graph(task)) else []
+def _awaiters(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
+    """Yield the tasks that await a task, directly or not. The parent of a `TaskGroup` does so from the start."""
+    try:
+        graph = asyncio.capture_call_graph(task, limit=0)
+    except RecursionError:  # tasks await each other
+        return
+
+    graphs = [] if graph is None else list(graph.awaited_by)
     while graphs:
-        for graph in graphs.pop().awaited_by:
-            graphs.append(graph)
+        graph = graphs.pop()
+        graphs += graph.awaited_by
+        if isinstance(graph.future, asyncio.Task):
             yield graph.future
 
 

@@ -96,21 +96,20 @@ class _Grace(Allowance):
     def pass_on(self, task: asyncio.Task[Any], message: object) -> bool:
         """Like `Task.cancel`, but with the delay."""
 
-        def cancel() -> bool:
+        def cancel() -> None:
             self.close()
-            return task.cancel(message)
+            task.cancel(message)
 
         # `asyncio.run` cancels all tasks while the loop is stopped. That reaches the subtask directly, so a timer would
         # only interrupt its cleanup.
         if self.over.fired or self._is_lost() or not self._loop.is_running():
-            return cancel()
-
-        if self._holding is None:
+            cancel()
+        elif self._holding is None:
             self._holding = ExitStack()
             self._holding.callback(self.over.listen(cancel))
             self._holding.enter_context(shield_callers_from_anyio(task))  # AnyIO would keep cancelling, and spin
             self.begin()
-        return True
+        return not task.done()
 
     def close(self) -> None:
         """Stop holding back cancellations."""
