@@ -235,7 +235,7 @@ def test_a_blocking_owner(client: coord.Client, trial: Trial, ending: str, kind:
         join()
 
 
-@pytest.mark.parametrize("case", ["plain", "named owner", "concurrent close"])
+@pytest.mark.parametrize("case", ["plain", "named owner", "concurrent close", "task of its own"])
 @pytest.mark.parametrize("kind", STARTED)
 async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_up(endpoint, prefix, other, kind, case):
     entered, may_leave, may_return = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -248,18 +248,21 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
             with suppress(asyncio.CancelledError):
                 await event.wait()
 
-    async def body(guard):
+    async def use_lock():
         with suppress(LeaseLost):
             async with own:
                 entered.set()
                 await outlast_cancellations(may_leave)
+
+    async def body(guard):
+        await (asyncio.create_task(use_lock()) if case == "task of its own" else use_lock())
         await outlast_cancellations(may_return)
 
     def is_free(name):
         return not other.lock(name).locked()
 
     await client.queue("x").put("job")
-    await client.lock("unrelated", ttl=TTL).acquire()
+    await client.register("orders", "127.0.0.1:1", ttl=TTL).open()
     STARTED[kind](RECIPES[kind](client), body)
     try:
         await asyncio.wait_for(entered.wait(), PATIENCE)
@@ -269,10 +272,12 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(client.close(), 0.1)
 
-        await asyncio.to_thread(until, lambda: is_free("unrelated"), "the client has released its other lock")
+        await asyncio.to_thread(until, lambda: not other.instances("orders"), "the client has closed")
         assert not is_free("own")
 
         may_leave.set()
+        if case == "task of its own":  # coord cannot tell whose lock that is, so it waits for the whole function
+            may_return.set()
         await asyncio.to_thread(until, lambda: is_free("own"), "the end of the block has released the lock")
     finally:
         may_leave.set()
