@@ -10,6 +10,8 @@ a periodic coroutine is running, the shutdown therefore has these steps:
    it went on, step 3 would interrupt the cleanup around the block, or the program would end with another status.
 3. The exit is raised, and `asyncio.run` cancels all tasks. Those at the end of a block continue with that cancellation.
 
+The end of a leader's or a periodic job's ``run()`` counts as the end of a block.
+
 If the program's main coroutine returns during step 2, `asyncio.run` cancels all tasks by itself. The exit would then
 interrupt their cleanups, so it is raised after them.
 
