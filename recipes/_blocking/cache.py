@@ -12,7 +12,8 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
 from coord._core.waiting import Mailbox
 from coord.errors import WaitTimeout
-from coord.recipes._base.recipe import RecipeClient, client_deadline
+from coord.recipes._base.deadline import Deadline, call_deadline
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes._blocking._base.views.view import LiveView
@@ -108,7 +109,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
             CallTimeout: If the server is unreachable.
             ClosedError, RequestRefused, ClusterReset: If the request fails.
         """
-        deadline = client_deadline(self._client, timeout)
+        deadline = call_deadline(self._client._backend, timeout)
 
         with self._waking_caller(self._followed(), Mailbox()) as changed:
             while (mirror := self._mirror).revision < revision:
@@ -117,7 +118,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
                     continue
 
                 # The revision may have changed no cached key, in which case no event will come.
-                run_blocking(mirror.confirm(Retrier(self._client._backend, deadline)))
+                run_blocking(mirror.confirm(Retrier(self._client._backend, Deadline.at(deadline))))
                 if mirror.revision >= revision:
                     continue
 

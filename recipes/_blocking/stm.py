@@ -15,7 +15,8 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.process_local import ProcessLocal
 from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.recipes._base.recipe import RecipeClient, client_deadline
+from coord.recipes._base.deadline import call_deadline
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes.stm import Attempt, Isolation, TransactionRunner, _random, isolation_level
 
 
@@ -112,4 +113,4 @@ def stm[Result](
         prefetch=keys,
         chance=_random.random,
     )
-    return run_blocking(runner.execute(client_deadline(client, timeout)))
+    return run_blocking(runner.execute(call_deadline(client._backend, timeout)))

@@ -8,14 +8,14 @@ from functools import partial
 from typing import Self
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout
+from coord._core.durations import Duration, Timeout, at_least_zero
 from coord._core.keys import to_bytes
 from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import ClosedError, ClusterReset, UsageError, WaitTimeout
-from coord.recipes._base.recipe import client_deadline
-from coord.recipes._base.timeouts import wait_limit
+from coord.recipes._base.deadline import Deadline, call_deadline
+from coord.recipes._base.timeouts import explain_timeout
 from coord.recipes.topic import Publisher, Reader, TopicMessage
 
 
@@ -48,10 +48,10 @@ class Subscription(Reader, Checked):
         if not self._opened:
             raise UsageError("the subscription is not open; use it in a with block or call open()")
 
-        limit = wait_limit(self._client._backend, timeout)
+        deadline = Deadline.of_wait(self._client._backend, at_least_zero(timeout))
         expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
-        receiving = self._next(limit)
-        return run_blocking(limit.run(self._client._backend, receiving, expired))
+        receiving = self._next(deadline)
+        return run_blocking(explain_timeout(self._client._backend, deadline, receiving, expired))
 
     __contains__ = None  # otherwise `in` would iterate and consume messages
 
@@ -72,7 +72,7 @@ class Subscription(Reader, Checked):
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        run_blocking(self._start(client_deadline(self._client, DEFAULT)))
+        run_blocking(self._start(call_deadline(self._client._backend, DEFAULT)))
         self._opened = True
         return self
 

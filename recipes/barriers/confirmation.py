@@ -13,26 +13,32 @@ Confirming takes a few round trips, for which a short timeout leaves no time. Th
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
+from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.timeouts import WaitLimit
 
 CONFIRM_SECONDS: Final = 1.0
 """How long a party may wait for the confirmations, if less of its timeout is left when the last party arrives."""
 
 
-def allow_time_to_confirm(retrier: Retrier, limit: WaitLimit) -> None:
-    """Let a call wait for the confirmations, even if its timeout is about to end, or is 0."""
-    if retrier.deadline_moved:
+def allow_time_to_confirm(retrier: Retrier, original: Deadline) -> None:
+    """Let a call wait for the confirmations, even if its `original` deadline is about to pass, or forbids waiting."""
+    current = retrier.deadline
+    if (current.waiting, current.may_wait) != (original.waiting, original.may_wait):
         return  # the deadline moves only once, so that a series of arrivals cannot prolong the call
 
-    deadline = math.inf if limit.deadline is None else limit.deadline
     wait_until = retrier.backend.now() + CONFIRM_SECONDS
-    if not limit.wait or deadline < wait_until:
-        retrier.move_deadline(wait_until)
+    if not original.may_wait or (original.waiting is not None and original.waiting < wait_until):
+        current = current._replace(waiting=wait_until, may_wait=True)
 
     # The requests that open the barrier follow the last confirmation, and need time too on a slow network. Those of a
     # non-blocking call keep their deadline, which is the client's timeout.
-    retrier.extend_grace(max(deadline, wait_until + CONFIRM_SECONDS))
+    retrier.deadline = current.with_requests_until(wait_until + CONFIRM_SECONDS)
+
+
+def extend_deadline(retrier: Retrier, until: float) -> None:
+    """Let both requests and waits take at least until this time."""
+    current = retrier.deadline
+    if current.waiting is not None and until > current.waiting:
+        retrier.deadline = current._replace(waiting=until).with_requests_until(until)

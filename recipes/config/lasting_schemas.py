@@ -15,6 +15,7 @@ from coord._core import fork
 from coord._core.config_schemas import LASTING_SECRETS, only_secrets
 from coord.errors import RequestError
 from coord.ops import Get
+from coord.recipes._base.deadline import NEVER
 from coord.recipes._base.records import encode_json
 from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes.config.json_schema import JsonSchema, declares_secrets, json_schema_of
@@ -33,7 +34,7 @@ async def store_lasting_schemas(backend: Backend, prefix: bytes, schema: JsonSch
     """
 
     async def store() -> None:
-        retrier = Retrier(backend, None)
+        retrier = Retrier(backend, NEVER)
         await _store_secret_fields(retrier, prefix, schema)
         await _store(retrier, schema_key(prefix, LAST), schema)
 

@@ -12,9 +12,9 @@ from coord import Election, Lock, Queue
 from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
 from coord.ops import Delete, Get, Op, Put, Txn
+from coord.recipes._base.deadline import NEVER
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.timeouts import AcquireOptions
 from coord.recipes.barriers.barrier import ASKED, PASSED, Arrival, BarrierState, parse_arrival
 from coord.types import Barrier, DoubleBarrier, Once, RWLock, Semaphore
 
@@ -185,7 +185,7 @@ def take(client: Any, other: Any, name: str = "mail") -> Blocked:
 def second_take(client: Any, other: Any) -> Blocked:
     """Another idle consumer is first, and leaves."""
     consumers = WaitQueue(other._backend, lock_rules(b"coord/queues/shared/line"))
-    first = run_blocking(consumers.take(b"", AcquireOptions(TTL, None)))
+    first = run_blocking(consumers.take(b"", TTL, NEVER))
     blocked = take(client, other, "shared")
 
     def release() -> None:

@@ -13,6 +13,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown
 from coord.ops import Txn
+from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.ownership.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
 from tests.support.cluster_runs import (
@@ -65,7 +66,7 @@ def test_unknown_outcomes_of_recipes_are_not_excused() -> None:
     failure.
     """
     backend: Any = BrokenBackend(OutcomeUnknown("?"))
-    error = raised(Retrier(backend, deadline=0.0).resolve(Txn()))
+    error = raised(Retrier(backend, Deadline.at(0.0)).resolve(Txn()))
     assert not is_own_write(error)
     assert not is_own_write(ExceptionGroup("tasks", [error, raised(backend.txn())]))
 

@@ -23,6 +23,7 @@ from coord._backend.backend import Backend
 from coord._backend.backend_local import BackendLocal
 from coord.errors import CoordError, OutcomeUnknown
 from coord.recipes._base import admission
+from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.exactly_once.change_log import UNKNOWN, ChangeLog, Handover, Outcome, ends_only_the_caller
 
 ALONE: Final = 16
@@ -166,7 +167,8 @@ class CombinedLog[S](ChangeLog[S]):
             line.append(own)
             while (result := await _wait_in_line(backend, own, line, deadline, asked_at)) is None:
                 grace = admission.grace_end(backend.now(), asked_at)
-                await self._send_for(own, line, None if deadline is None else max(deadline, grace), trust_seconds)
+                admitted = Deadline.at(deadline).with_requests_until(grace)
+                await self._send_for(own, line, admitted.requests, trust_seconds)
         finally:
             # No call may precede the removal; see `admission.when_admitted`.
             own.left = True

@@ -6,7 +6,8 @@ from __future__ import annotations
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.recipe import RecipeClient, call_deadline
+from coord.recipes._base.deadline import call_deadline
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes.locks.graph import LockGraph, read_graph
 
 

@@ -10,8 +10,9 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, at_least_zero
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
+from coord.recipes._base.deadline import call_deadline
 from coord.recipes._base.keys import permits_of
-from coord.recipes._base.recipe import RecipeClient, call_deadline
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes._blocking.locks.base import LockBase
 from coord.recipes.locks.contenders import Contender, semaphore_contenders

@@ -9,7 +9,7 @@ from itertools import batched
 from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
 from coord.recipes._base.history.actions import record_action
-from coord.recipes._base.recipe import RecipeClient, client_deadline
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._base.retry import Retrier
 from coord.recipes.queue.admin import revive_batch
 from coord.recipes.queue.batch import MAX_BATCH
@@ -24,7 +24,7 @@ def revive_all(client: RecipeClient, name: str) -> Iterator[tuple[str, bool]]:
     """
 
     def retrier() -> Retrier:
-        return Retrier(client._backend, client_deadline(client, DEFAULT))
+        return Retrier.of_call(client._backend, DEFAULT)
 
     keys = QueueKeys(name)
     items = run_blocking(read_dead_keys(keys, retrier))

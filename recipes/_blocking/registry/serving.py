@@ -29,6 +29,7 @@ from coord.errors import (
     UsageError,
 )
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
+from coord.recipes._base.deadline import NEVER
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.recipe import Background, RecipeClient
 from coord.recipes._base.retry import Retrier, retry_forever
@@ -306,7 +307,7 @@ class Serving(Checked):
 
             # The lock alone proves nothing, because its holder also keeps it during an outage.
             if self._refusal is not None and backend.now() >= read_at:
-                stored = run_blocking(Retrier(backend, deadline=None).read(Get(key)))
+                stored = run_blocking(Retrier(backend, NEVER).read(Get(key)))
                 if stored.items:
                     self._refusal = None
                 read_at = backend.now() + SUCCESSOR_SECONDS

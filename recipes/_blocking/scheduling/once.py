@@ -15,9 +15,9 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import AlreadyDone, AlreadyRunning
+from coord.recipes._base.deadline import Deadline, call_deadline
 from coord.recipes._base.ownership.owner import describe_contender
-from coord.recipes._base.recipe import RecipeClient, client_deadline
-from coord.recipes._base.timeouts import acquire_options
+from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._blocking._base.ownership.contended import Guarded
 from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes.scheduling.once import OnceGuardBase, OnceJob
@@ -150,7 +150,7 @@ class Once(Guarded[OnceGuard]):
         Raises:
             RequestError: If the request fails.
         """
-        return run_blocking(self._job().status(client_deadline(self._client, timeout)))
+        return run_blocking(self._job().status(call_deadline(self._client._backend, timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Delete the record of the job so that it can run again. This waits for any run in progress.
@@ -160,8 +160,8 @@ class Once(Guarded[OnceGuard]):
             RequestError: If a request fails.
         """
         limit = self._client.timeout if timeout is DEFAULT else timeout
-        options = acquire_options(self._client._backend, self._ttl, limit)
-        run_blocking(self._job().reset(describe_contender(self._client), options))
+        deadline = Deadline.of_wait(self._client._backend, limit)
+        run_blocking(self._job().reset(describe_contender(self._client), self._ttl, deadline))
 
     def _acquire(self, timeout: Timeout, caller: object = None) -> OnceGuard:
         job = self._job()

@@ -12,8 +12,8 @@ import pytest
 from coord._backend.backend import Backend
 from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown, WaitTimeout
 from coord.recipes._base import admission
+from coord.recipes._base.deadline import NEVER, Deadline
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules, reader_rules
-from coord.recipes._base.timeouts import acquire_options
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 from coord.recipes.rate_limit import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import FirstChoices
@@ -59,7 +59,7 @@ def errors_in(results: list[object]) -> list[type[CoordError]]:
 
 
 def lock(backend: Backend) -> Awaitable[object]:
-    return WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout=3))
+    return WaitQueue(backend, lock_rules(b"a")).take(b"", TTL, Deadline.of_wait(backend, timeout=3))
 
 
 _SIZES = itertools.count(1000)
@@ -99,7 +99,7 @@ def test_an_outage_is_not_reported_as_a_lock_that_is_taken(world: SimWorld) -> N
 
 def test_short_timeouts_get_a_free_lock(world: SimWorld) -> None:
     def read(backend: Backend) -> Awaitable[object]:
-        return WaitQueue(backend, reader_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout=0.01))
+        return WaitQueue(backend, reader_rules(b"a")).take(b"", TTL, Deadline.of_wait(backend, timeout=0.01))
 
     assert errors_in(run_crowd(world, read)) == []
 
@@ -127,7 +127,7 @@ def test_a_rate_limit_raises_its_usual_timeout(world: SimWorld) -> None:
     def acquire(backend: Backend) -> Awaitable[None]:
         size = next(_SIZES)  # calls with different rates are not combined
         bucket = TokenBucket(backend, b"a", Rate(per_second=size, burst=size), backend.now)
-        return bucket.acquire(1, acquire_options(backend, TTL, timeout=2))
+        return bucket.acquire(1, Deadline.of_wait(backend, timeout=2))
 
     assert set(errors_in(run_crowd(world, acquire))) == {WaitTimeout}
 
@@ -143,7 +143,7 @@ def test_a_rate_limit_reports_that_its_tokens_may_have_been_consumed(world: SimW
             raise OutcomeUnknown("response lost")
 
         with patch.object(bucket, "update", lose_response):
-            await bucket.acquire(1, acquire_options(backend, TTL, timeout=2))
+            await bucket.acquire(1, Deadline.of_wait(backend, timeout=2))
 
     [error] = run_crowd(world, acquire, count=1)
 
@@ -160,7 +160,7 @@ def test_lasting_overload_starves_nobody(world: SimWorld, timeout: float, served
 
     async def use(backend: Backend, who: str, timeout: float | None) -> None:
         with suppress(LockTimeout):
-            hold = await WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, TTL, timeout))
+            hold = await WaitQueue(backend, lock_rules(b"a")).take(b"", TTL, Deadline.of_wait(backend, timeout))
             if backend.now() > began + 20:
                 served_late.add(who)
             await backend.sleep(until=backend.now() + 1)
@@ -194,7 +194,7 @@ def test_one_new_caller_overtakes_after_five_failures_in_a_row(world: SimWorld, 
     async def call(backend: Backend) -> None:
         number = next(numbers)
 
-        async def step(_grace: float) -> None:
+        async def step(_admitted: Deadline) -> None:
             order.append(number)
             await backend.sleep(until=backend.now() + 1)
             if 1 <= number <= failures:
@@ -202,7 +202,7 @@ def test_one_new_caller_overtakes_after_five_failures_in_a_row(world: SimWorld, 
 
         if number >= 20:
             await backend.sleep(until=backend.now() + failures + 1.5)
-        await admission.when_admitted(backend, b"a", 1, step, deadline=None)
+        await admission.when_admitted(backend, b"a", 1, step, NEVER)
 
     run_crowd(world, call, count=22)
 
@@ -218,11 +218,11 @@ def test_a_caller_that_leaves_admits_the_next_while_others_stay(world: SimWorld)
     async def call(backend: Backend) -> None:
         duration = next(durations)
 
-        async def step(_grace: float) -> None:
+        async def step(_admitted: Deadline) -> None:
             await backend.sleep(until=backend.now() + duration)
             finished.append(duration)
 
-        await admission.when_admitted(backend, b"a", LIMIT, step, deadline=None)
+        await admission.when_admitted(backend, b"a", LIMIT, step, NEVER)
 
     run_crowd(world, call, count=4)
 
@@ -245,7 +245,7 @@ def test_a_waiter_with_its_own_ttl_keeps_its_place(world: SimWorld) -> None:
         ttl = TTL + number if number < 9 else TTL  # the last one's lease is in use from the start
         await backend.sleep(until=backend.now() + number)
 
-        hold = await WaitQueue(backend, lock_rules(b"a")).take(b"", acquire_options(backend, ttl, timeout=None))
+        hold = await WaitQueue(backend, lock_rules(b"a")).take(b"", ttl, Deadline.of_wait(backend, timeout=None))
         order.append(number)
         await backend.sleep(until=backend.now() + 100)
         await hold.withdraw()

@@ -10,8 +10,8 @@ import pytest
 from coord._core.model import KeyValue
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, OutOfBounds, PermissionDenied, WaitTimeout
 from coord.ops import Put, Txn
+from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.exactly_once.combining import ALONE
-from coord.recipes._base.timeouts import AcquireOptions
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
 from coord.recipes.rate_limit import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import FirstChoices
@@ -198,7 +198,7 @@ def test_a_crowd_gets_exactly_the_tokens_of_a_rate_limit(world, windowed):
     async def try_acquire(backend):
         bucket = TokenBucket(backend, b"n", Rate(0.001, 250, windowed), backend.now)
         with suppress(WaitTimeout):
-            await bucket.acquire(1, AcquireOptions(10.0, backend.now() + 5))
+            await bucket.acquire(1, Deadline.at(backend.now() + 5))
             return True
 
     with patch.object(world.server, "txn", wraps=world.server.txn) as txn:

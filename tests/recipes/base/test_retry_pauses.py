@@ -16,6 +16,7 @@ import pytest
 from coord import Lock
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
+from coord.recipes._base.deadline import NEVER, Deadline
 from coord.recipes._base.retry import ATTEMPT_SECONDS, Retrier
 from tests.support.direct_backend import Sandbox
 
@@ -39,7 +40,7 @@ def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
     doubles up to 8 s. The samples must fall in both halves of each range.
     """
     sandbox = Sandbox()
-    retrier = Retrier(sandbox.client(), deadline=None)
+    retrier = Retrier(sandbox.client(), NEVER)
 
     # 30 samples of each of the five pauses.
     samples = [pauses(sandbox, retrier, [CallTimeout("slow")] * 5) for _ in range(30)]
@@ -54,7 +55,7 @@ def test_timeouts_back_off_with_jitter_after_a_prompt_first_retry() -> None:
 def test_other_failures_are_retried_promptly(error: CoordError, after: float) -> None:
     """An unreachable server, or an attempt that an election ends after 1 s, is no sign of overload."""
     sandbox = Sandbox()
-    retrier = Retrier(sandbox.client(), deadline=None)
+    retrier = Retrier(sandbox.client(), NEVER)
     assert pauses(sandbox, retrier, [error] * 4, after) == [0.1] * 4
 
 
@@ -65,7 +66,7 @@ def test_a_pause_leaves_time_for_the_last_attempt() -> None:
     sandbox = Sandbox()
     for _ in range(10):  # the pause is random
         # The deadline is half a second after the second attempt has timed out.
-        retrier = Retrier(sandbox.client(), deadline=sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5)
+        retrier = Retrier(sandbox.client(), Deadline.at(sandbox.clock.now() + 2 * ATTEMPT_SECONDS + 0.5))
         _first, second = pauses(sandbox, retrier, [CallTimeout("slow")] * 2)
         assert second <= 0.2
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
 from coord.ops import Delete, Put, Txn
+from coord.recipes._base.deadline import NEVER
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes.cache import CacheChange, CacheMirror
@@ -136,7 +137,7 @@ class CacheScenario(Scenario):
         mirror = follower
         until = backend.now() + 60
         while mirror.revision < revision:
-            await mirror.confirm(Retrier(backend, None))
+            await mirror.confirm(Retrier(backend, NEVER))
             if mirror.revision < revision:
                 await backend.sleep(until=backend.now() + POLL_SECONDS)
             if self._following[id(follower)].over:
