@@ -32,12 +32,12 @@ def test_a_job_is_put_if_its_original_ends_between_two_requests(
     first = mail.put(ITEM, unique_key=KEY)
     resolve = Retrier.resolve
 
-    async def end_the_original_after_a_failure(self, request, **options):
-        result, in_doubt = await resolve(self, request, **options)
+    async def end_the_original_after_a_failure(self, request):
+        result = await resolve(self, request)
         if not result.succeeded:
             monkeypatch.setattr(Retrier, "resolve", resolve)
             mail.discard(first)
-        return result, in_doubt
+        return result
 
     monkeypatch.setattr(Retrier, "resolve", end_the_original_after_a_failure)
     second = mail.put(ITEM, unique_key=KEY)
