@@ -20,7 +20,6 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from starlette.types import Receive, Scope, Send
 
 from coord import Client, Tls
-from coord._core.config_schemas import SCHEMAS
 from coord.console import charts, times
 from coord.console.account import Account, Accounts
 from coord.console.cache import PATIENCE
@@ -51,6 +50,7 @@ from coord.errors import (
     UsageError,
 )
 from coord.recipes._base.history.actions import acting_user
+from coord.recipes.config.schema_index import SCHEMAS
 
 _SECTIONS: Final = (overview, history, services, locks, queues, config, keys, cluster)
 VIEWS: Final[dict[str, View]] = {path: view for section in _SECTIONS for path, view in section.VIEWS.items()}

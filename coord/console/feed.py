@@ -11,7 +11,6 @@ from typing import Final
 from urllib.parse import unquote
 
 from coord import aio
-from coord._core.config_schemas import SCHEMAS, SchemaIndex
 from coord._core.keys import as_text, prefix_end
 from coord.console.cache import PATIENCE
 from coord.console.escaping import clip
@@ -22,6 +21,7 @@ from coord.console.long_keys import abbreviate
 from coord.console.lost_services import LostServices
 from coord.console.permissions import WriteAccess
 from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
+from coord.recipes.config.schema_index import SCHEMAS, SchemaIndex
 from coord.types import Access, AsyncWatch, EventKind, WatchEvent
 
 SERVICES: Final = b"coord/services/"

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-from coord._core.config_schemas import SchemaIndex
 from coord._core.redaction import with_masked_password
 from coord.console.escaping import checksum, clip, escape, message, to_bytes
+from coord.recipes.config.schema_index import SchemaIndex
 
 MASK: Final = "••••••••"
 DRAINS: Final = b"/!drain/"

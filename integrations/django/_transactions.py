@@ -7,7 +7,7 @@ from typing import Any
 from django.db import connections
 from django.http.response import HttpResponseBase
 
-from coord._core.kept_locks import KeptLocks
+from coord.recipes.locks.kept_locks import KeptLocks
 
 
 class ViewLocks(KeptLocks):

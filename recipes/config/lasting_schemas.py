@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from coord._backend.backend import Backend
 from coord._core import fork
-from coord._core.config_schemas import LASTING_SECRETS, only_secrets
 from coord.errors import RequestError
 from coord.ops import Get
 from coord.recipes._base.deadline import NEVER
@@ -22,6 +21,7 @@ from coord.recipes.config.json_schema import JsonSchema, declares_secrets, json_
 from coord.recipes.config.keys import schema_key
 from coord.recipes.config.model.nodes import Record
 from coord.recipes.config.published import parse_schema, schema_detail, schema_digest
+from coord.recipes.config.schema_index import LASTING_SECRETS, only_secrets
 
 LAST: Final = "last"
 

@@ -35,7 +35,7 @@ def in_transaction(coord_client, monkeypatch):
 
 @pytest.fixture
 def short_limit(monkeypatch):
-    monkeypatch.setattr("coord._core.kept_locks.MAX_WAIT_SECONDS", 2)
+    monkeypatch.setattr("coord.recipes.locks.kept_locks.MAX_WAIT_SECONDS", 2)
 
 
 def in_request(function):

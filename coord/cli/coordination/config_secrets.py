@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from typing import Literal, cast
 
 import coord
-from coord._core.config_schemas import SCHEMAS, SchemaIndex
 from coord.cli import output
 from coord.cli.coordination import config_status
 from coord.errors import CoordError, PermissionDenied
 from coord.recipes.config.keys import schema_key, schemas_of
 from coord.recipes.config.lasting_schemas import LAST
+from coord.recipes.config.schema_index import SCHEMAS, SchemaIndex
 
 type Withheld = Literal["secret", "hidden"]
 """Why a value is not printed: a process has declared it secret, or it could be secret."""
