@@ -30,13 +30,13 @@ from apscheduler.triggers.interval import IntervalTrigger
 import coord
 from coord.integrations._watchdog import Watchdog
 from coord.integrations.apscheduler import lead
-from tests.integrations import test_apscheduler as shared
-from tests.integrations.test_apscheduler import Daily, NewScheduler, next_runs, ran, record, shut_down, start_two
+from tests.integrations import schedulers
+from tests.integrations.schedulers import Daily, NewScheduler, next_runs, ran, record, shut_down, start_two
 from tests.support.waiting import PATIENCE, until
 
 CalendarIntervalTrigger = pytest.importorskip("apscheduler.triggers.calendarinterval").CalendarIntervalTrigger
-election = shared.election
-new_scheduler = shared.new_scheduler
+election = schedulers.election
+new_scheduler = schedulers.new_scheduler
 
 
 class Delayed(Daily):
