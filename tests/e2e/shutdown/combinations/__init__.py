@@ -1,0 +1,1 @@
+"""The child processes of `test_combinations.py`, one for each API."""
