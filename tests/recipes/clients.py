@@ -1,9 +1,8 @@
-"""Clients on the in-process backend, which differ in how they run background tasks."""
+"""Clients on the in-process backend, which differ in how they run background tasks. `DirectBackend` refuses them."""
 
 import asyncio
 import contextlib
 import threading
-from collections.abc import Coroutine
 from typing import Any
 
 import coord
@@ -13,28 +12,43 @@ from coord._lifecycle.work import INTERNAL
 from coord.errors import ClosedError
 from tests.support.direct_backend import DirectBackend, Sandbox
 
-
-class Client(DirectBackend):
-    """A client whose background tasks never run. The test drives its keeper."""
-
-    timeout: float | None = 5.0
-
-    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        return IdleHandle(program(self))
+# --- blocking
 
 
-class IdleHandle:
-    """A background task that never runs."""
+class IdleTask:
+    """A background task that runs only if the test calls `run`."""
 
-    def __init__(self, program: Coroutine[Any, Any, None]) -> None:
+    running = False
+
+    def __init__(self, client: Client, program: Any, name: str) -> None:
+        self.client = client
         self.program = program
+        self.name = name
         self.stopped = False
 
-    def stop(self) -> None:
-        self.stopped = True
-        self.program.close()
+    def run(self) -> None:
+        run_blocking(self.program(self.client))
 
-    abandon = stop
+    def stop(self, *, timeout: float | None = None) -> None:
+        self.stopped = True
+
+    def abandon(self) -> None:
+        self.stopped = True
+
+
+class Client(DirectBackend):
+    """A client that lists its background tasks in `tasks`. The test drives its keeper."""
+
+    task_type = IdleTask
+
+    def __init__(self, sandbox: Sandbox, number: int = 1) -> None:
+        super().__init__(sandbox, number)
+        self.tasks: list[IdleTask] = []
+
+    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
+        task = self.task_type(self, program, name)
+        self.tasks.append(task)
+        return task
 
 
 def client_of(sandbox: Sandbox) -> Client:
@@ -44,17 +58,46 @@ def client_of(sandbox: Sandbox) -> Client:
     return client
 
 
+class InlineTask(IdleTask):
+    def __init__(self, client: Client, program: Any, name: str) -> None:
+        super().__init__(client, program, name)
+        self.run()
+
+
+class InlineClient(Client):
+    """Background tasks run to completion immediately."""
+
+    task_type = InlineTask
+
+
+class ThreadTask(IdleTask):
+    def __init__(self, client: ThreadedClient, program: Any, name: str) -> None:
+        super().__init__(client, program, name)
+        client.stopping = False
+        self._thread = threading.Thread(target=self.run)
+        self._thread.start()
+
+    def run(self) -> None:
+        with contextlib.suppress(coord.CoordError):
+            super().run()
+
+    def stop(self, *, timeout: float | None = None) -> None:
+        super().stop()
+        self.client.stopping = True
+        self.client.turn.release()
+        self._thread.join(10)
+        assert not self._thread.is_alive()
+
+
 class ThreadedClient(Client):
     """Background tasks run in a thread, which checks for events once for each `turn.release()`."""
+
+    task_type = ThreadTask
 
     def __init__(self, sandbox: Sandbox, number: int) -> None:
         super().__init__(sandbox, number)
         self.turn = threading.Semaphore(0)
         self.stopping = False
-
-    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        self.stopping = False
-        return ThreadHandle(self, program(self))
 
     async def _wait(self, *arguments: Any, **options: Any) -> Any:
         if threading.current_thread() is not threading.main_thread():
@@ -64,37 +107,22 @@ class ThreadedClient(Client):
         return await super()._wait(*arguments, **options)
 
 
-class ThreadHandle:
-    """A background task that runs in a thread."""
-
-    def __init__(self, client: ThreadedClient, program: Coroutine[Any, Any, None]) -> None:
-        self._client = client
-        self._thread = threading.Thread(target=self._run, args=(program,))
-        self._thread.start()
-
-    def _run(self, program: Coroutine[Any, Any, None]) -> None:
-        with contextlib.suppress(coord.CoordError):
-            run_blocking(program)
-
-    def stop(self) -> None:
-        self._client.stopping = True
-        self._client.turn.release()
-        self._thread.join(10)
-        assert not self._thread.is_alive()
-
-    def abandon(self) -> None:
-        """Do nothing: the tests close their views."""
+# --- asyncio
 
 
-class AsyncioClient(Client):
-    """Background coroutines run as tasks."""
+class TaskClient(DirectBackend):
+    """Background coroutines run as tasks, as in a real asyncio client."""
 
     def __init__(self, sandbox: Sandbox, number: int) -> None:
         super().__init__(sandbox, number)
-        self.programs = AsyncBackgroundTasks(self)
+        self.tasks = AsyncBackgroundTasks(self)
 
     def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        return self.programs.start(program, name=name, rule=rule)
+        return self.tasks.start(program, name=name, rule=rule)
+
+
+class AsyncioClient(TaskClient):
+    """Its waits also let other tasks run."""
 
     async def _wait(self, attempt: Any, listen: Any, *, until: float | None, session: Any = None) -> Any:
         while True:

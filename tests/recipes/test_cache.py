@@ -19,7 +19,7 @@ from coord.errors import CallTimeout, ClosedError, UsageError, WaitTimeout
 from coord.ops import Delete, Get, Put, Txn
 from coord.recipes._blocking.cache import KeyCache
 from coord.recipes.cache import AsyncKeyCache, CacheChange
-from tests.recipes.config.stepped import Client
+from tests.recipes.clients import Client
 from tests.support.direct_backend import Sandbox
 
 

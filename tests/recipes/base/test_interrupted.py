@@ -19,16 +19,15 @@ from typing import Any
 
 import pytest
 
-from coord._client.background import AsyncBackgroundTasks
-from coord._core.coroutines import run_blocking
-from coord._lifecycle.work import INTERNAL
 from coord.errors import ClosedError, NoInstances
 from coord.ops import Get
 from coord.recipes._base import admission
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._methods import AsyncRecipes
+from tests.recipes.clients import Client as IdleClient
+from tests.recipes.clients import IdleTask, TaskClient
 from tests.support import direct_backend as direct
-from tests.support.direct_backend import DirectBackend, Sandbox
+from tests.support.direct_backend import Sandbox
 
 RECIPES: dict[str, Callable[[Any], Any]] = {
     "register": lambda client: client.register("orders", "a:1"),
@@ -121,29 +120,29 @@ class Handler:
             raise Interrupted  # this also stops the profiler
 
 
-class Client(DirectBackend, Recipes):
+class LingeringTask(IdleTask):
+    """It finishes only after `stop` has returned, in a thread of its own, where no signal handler runs."""
+
+    running = True
+
+
+class Client(IdleClient, Recipes):
     """The test decides when its background tasks run."""
 
-    running = True  # it is also the handle of those tasks, which finish only after `stop` has returned
+    task_type = LingeringTask
 
     def __init__(self, sandbox: Sandbox, recipe: str = "", number: int = 1) -> None:
         super().__init__(sandbox, number)
         sandbox.clients.append(self)
         self.prepared = prepare(sandbox, recipe)
-        self.programs: list[Any] = []
-        self.stopped: list[Any] = []
 
-    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        self.programs.append(program)
-        return self
-
-    def abandon(self) -> None:
-        # They finish in their own threads, where no signal handler runs.
-        self.stopped += self.programs
-        self.programs = []
-
-    def stop(self, *, timeout: float | None = None) -> None:
-        self.abandon()
+    def finish_tasks(self) -> None:
+        """Run the tasks that were never stopped, which must still exit, and forget all tasks."""
+        while self.tasks:
+            task = self.tasks.pop()
+            if not task.stopped:
+                with contextlib.suppress(ClosedError):
+                    task.run()
 
 
 @pytest.mark.parametrize("recipe", RECIPES)
@@ -171,11 +170,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         gc.enable()  # not in `Handler.__exit__`, which can also be interrupted
         assert not any(admission._clients.of(client).values()), f"point {number} has leaked a caller's place"
 
-        client.stopped.clear()
-        while client.programs:  # threads that were never stopped must still exit
-            with contextlib.suppress(ClosedError):
-                run_blocking(client.programs.pop()(client))
-
+        client.finish_tasks()
         assert left_behind(sandbox) == [], f"interrupted at moment {number}"
 
         completed = handler.left >= 0  # the handler never raised
@@ -205,17 +200,13 @@ def test_a_pick_without_an_instance_does_not_swallow_the_exception_of_a_signal_h
 # --- cancellations
 
 
-class AsyncClient(DirectBackend, AsyncRecipes):
+class AsyncClient(TaskClient, AsyncRecipes):
     """Every request and wait yields to the event loop, so that the task can be cancelled there."""
 
     def __init__(self, sandbox: Sandbox, prepared: object) -> None:
         super().__init__(sandbox, 1)
         sandbox.clients.append(self)
         self.prepared = prepared
-        self.programs = AsyncBackgroundTasks(self)
-
-    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        return self.programs.start(program, name=name, rule=rule)
 
     async def range(self, request: Any, *, deadline: float | None) -> Any:
         await asyncio.sleep(0)
@@ -271,7 +262,7 @@ def test_a_task_is_cancelled(recipe: str) -> None:
         finished = task.done()
         task.cancel()
         await asyncio.wait([task])
-        await client.programs.close()
+        await client.tasks.close()
         return finished
 
     for steps in itertools.count():

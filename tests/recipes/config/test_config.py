@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 import coord
-from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, ClosedError, ConfigInvalid, RequestRefused, Unavailable, UsageError
 from coord.recipes.config.state import ConfigChange, PendingChange
-from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
+from tests.recipes.clients import Client
+from tests.recipes.config.stepped import Settings, catch_up, config, stored
 from tests.support.direct_backend import Sandbox as Server
 
 
@@ -265,8 +265,8 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
         catch_up(opened)
 
         # Run the second background task, which calls `on_change` until the configuration is closed.
-        _, run_callbacks = client.programs
-        run_blocking(run_callbacks(client))
+        _, callbacks_task = client.tasks
+        callbacks_task.run()
 
     assert [change.new.level for change in reported] == [0, 2, 3]
     assert [change.error is None for change in reported] == [False, True, True]

@@ -16,7 +16,8 @@ import pytest
 from coord._core.model import DEFAULT
 from coord.errors import ConfigLost, UsageError
 from coord.ops import Delete, Put, Txn
-from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
+from tests.recipes.clients import Client
+from tests.recipes.config.stepped import Settings, catch_up, config, stored
 from tests.support.direct_backend import Sandbox
 
 

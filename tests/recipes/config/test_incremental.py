@@ -20,7 +20,8 @@ from coord._core.coroutines import run_blocking
 from coord.errors import ConfigInvalid, UsageError
 from coord.ops import Delete, Put, Txn
 from coord.recipes.config.reading import flattening, sources
-from tests.recipes.config.stepped import Client, catch_up, config, stored
+from tests.recipes.clients import Client
+from tests.recipes.config.stepped import catch_up, config, stored
 from tests.support.direct_backend import Sandbox as Server
 
 

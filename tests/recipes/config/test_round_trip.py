@@ -22,8 +22,9 @@ from pydantic_settings import BaseSettings
 import coord
 from coord.errors import ConfigInvalid, UsageError
 from coord.integrations.pydantic_settings import live
+from tests.recipes.clients import Client
 from tests.recipes.config.models import Colour, Db, Level, PydanticDb
-from tests.recipes.config.stepped import Client, config, stored
+from tests.recipes.config.stepped import config, stored
 from tests.recipes.config.strategies import FLOATS, JSON, MAPS, TEXT
 from tests.support.direct_backend import Sandbox
 

@@ -9,7 +9,8 @@ from typing import Any
 import pydantic
 import pytest
 
-from tests.recipes.config.stepped import Client, config
+from tests.recipes.clients import Client
+from tests.recipes.config.stepped import config
 from tests.support.direct_backend import Sandbox as Server
 
 

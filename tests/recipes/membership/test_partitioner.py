@@ -27,7 +27,7 @@ from coord.ops import Delete, Txn
 from coord.recipes._blocking.membership.partitioner import Partitioner, Shard
 from coord.recipes.membership import partitioner
 from coord.recipes.membership.partitioner import AsyncPartitioner, AsyncShard, ShardChange, assign_shards
-from tests.recipes.config.stepped import Client
+from tests.recipes.clients import Client
 from tests.support.direct_backend import Sandbox
 from tests.support.waiting import until
 
@@ -89,9 +89,9 @@ class Member:
 
     def release(self) -> None:
         # The first task follows the group, and `catch_up` stands in for it.
-        for program in self.client.programs[1:]:
-            run_blocking(program(self.client))
-        del self.client.programs[1:]
+        for task in self.client.tasks[1:]:
+            task.run()
+        del self.client.tasks[1:]
 
 
 def join_group(sandbox: Sandbox, number: int, shards: int = 4, **options: Any) -> tuple[Partitioner, Member]:

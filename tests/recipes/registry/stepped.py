@@ -3,39 +3,11 @@
 from typing import Any
 
 from coord._core.coroutines import run_blocking
-from coord._lifecycle.work import INTERNAL
 from coord.errors import CallTimeout
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.instance import new_instance
-from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
-
-
-class Handle:
-    """A background task that the test may run."""
-
-    def __init__(self, name: str, program: Any) -> None:
-        self.name = name
-        self.program = program
-
-    def stop(self) -> None:
-        """Do nothing: the task is not running."""
-
-    def abandon(self) -> None:
-        """Do nothing, like `stop`."""
-
-
-class Client(DirectBackend):
-    """A client whose background tasks are run by the test."""
-
-    handle: type[Handle] = Handle
-
-    def __init__(self, sandbox: Sandbox, number: int = 1) -> None:
-        super().__init__(sandbox, number)
-        self.handles: list[Handle] = []
-
-    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        self.handles.append(self.handle(name, program))
-        return self.handles[-1]
+from tests.recipes.clients import Client
+from tests.support.direct_backend import Sandbox, registration_of
 
 
 def register(sandbox: Sandbox, address: str, **fields: Any) -> Registration:

@@ -16,13 +16,13 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
-from coord._lifecycle.work import INTERNAL
 from coord.errors import ClosedError, UsageError
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import async_instances
 from coord.recipes.registry.health import Check
 from coord.recipes.registry.instance import Instance, new_instance, parse_instance, service_prefix
 from coord.recipes.registry.listening import id_of_address
+from tests.recipes.clients import Client as IdleClient
 from tests.support.direct_backend import DirectBackend, Sandbox, registration_of
 
 
@@ -193,18 +193,11 @@ def test_other_keys_below_a_service(key: str) -> None:
 # --- registered
 
 
-class Client(DirectBackend):
+class Client(IdleClient):
     """A client whose background tasks never run."""
 
     def __init__(self) -> None:
         super().__init__(Sandbox(), 1)
-
-    def _background(self, program: Any, *, name: str, rule: Any = INTERNAL) -> Any:
-        program(self).close()
-        return self
-
-    def stop(self, *, timeout: float | None = None) -> None:
-        """Do nothing: no task is running."""
 
     @property
     def stored(self) -> list[str]:

@@ -13,7 +13,8 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.addresses import AddressIndex
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, new_instance
-from tests.recipes.registry.stepped import Client, addresses, catch_up, register
+from tests.recipes.clients import Client
+from tests.recipes.registry.stepped import addresses, catch_up, register
 from tests.support.direct_backend import Sandbox, registration_of
 
 
