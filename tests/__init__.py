@@ -22,6 +22,7 @@ The tests in `e2e` start child processes, may sleep, and need the packages of ``
 
     client, server, cli     killed, forked and suspended processes, damaged files and full disks
     matrix          every recipe, blocking and asyncio, under each kind of failure
+    shutdown        how workers, leaders and periodic jobs end: generated combinations, and ordinary programs
     load            large requests, many clients and long runs
     console         the web console; needs Chromium
     integrations    each integration in a running application; some need PostgreSQL, MariaDB, nginx or Prometheus

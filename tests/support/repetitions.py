@@ -1,7 +1,7 @@
 """The cells of large test matrices that `.ci/run` leaves to ``nox -s "e2e(repetitions)"``.
 
 Each promise must keep a test in `.ci/run`, so the comments say what remains there. The list applies to the sessions
-`sim`, `e2e(faults)`, `e2e(process)` and `e2e(slow)`.
+`sim`, `e2e(faults)`, `e2e(process)` and `e2e(slow)`. The tables in `tests/e2e/shutdown` list the rows that remain.
 """
 
 from fnmatch import fnmatchcase
