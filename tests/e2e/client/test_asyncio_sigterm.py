@@ -1,6 +1,7 @@
 """What the leaders and workers of an asyncio program still get done after SIGTERM, under `exit_on_sigterm`.
 
 Each test runs one coroutine function of a program, which sends itself the signal, and prints what it has completed.
+The usual ways of running work are in `tests/e2e/shutdown`.
 """
 
 from collections.abc import Callable, Iterator
@@ -174,20 +175,6 @@ async def in_another_block():
     async with coord.aio.queue("idle").consume(send).start():
         await in_task_group()
 
-async def in_leader():
-    async def consume(leader):
-        await block()
-
-    async with coord.aio.election("work").leader_only(consume).start():
-        await asyncio.sleep(600)
-
-async def twice():
-    async with cleanup("around"), await start(), cleanup("inside"):
-        try:
-            await terminate(sending)
-        finally:
-            signal.raise_signal(signal.SIGTERM)
-
 async def while_leaving():
     async with cleanup("around"), await start():
         async with cleanup("inside"):
@@ -202,19 +189,6 @@ async def without_block():
         await terminate(sending)
     finally:
         print("stopped" if await handle.stop() else "running")
-
-async def beside_leader():
-    async def lead_then_finish(leader):
-        try:
-            await lead(leader)
-        finally:
-            may_finish.set()
-
-    await start()
-    handle = coord.aio.election("work").leader_only(lead_then_finish).start()
-    terminating = asyncio.create_task(terminate(sending, leading))
-    await handle.wait()
-    print("the leader has ended")
 
 async def overdue():
     async with cleanup("around"), await start(grace=0.1):
@@ -279,9 +253,7 @@ def jobs_left(url: str, prefix: bytes) -> int:
         return client.queue("mail").depth().total
 
 
-@pytest.mark.parametrize(
-    "main", ["block", "in_task_group", "in_anyio", "in_another_block", "in_leader", "twice", "while_leaving"]
-)
+@pytest.mark.parametrize("main", ["in_anyio", "in_another_block", "while_leaving"])
 def test_a_job_finishes_between_the_cleanups_inside_and_around_the_block(
     run: Run, main: str, url: str, prefix: bytes
 ) -> None:
@@ -294,7 +266,6 @@ def test_a_job_finishes_between_the_cleanups_inside_and_around_the_block(
     ("main", "lines", "left"),
     [
         ("without_block", ["sent", "stopped"], 0),
-        ("beside_leader", ["saved", "sent"], 0),
         ("overdue", ["around"], 1),
         ("stubborn_body", ["sent"], 0),
     ],

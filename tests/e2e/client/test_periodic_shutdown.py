@@ -44,17 +44,6 @@ async def start():
     async with job.start(work):
         await asyncio.Event().wait()
 
-async def task_group():
-    async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(job.run(work))
-
-async def next_to_a_worker():
-    job.start(work)
-    await coord.aio.queue("idle").consume(ignore).run()
-
-async def ignore(job):
-    pass
-
 async def anyio_scope():
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(job.run, work)
@@ -96,9 +85,8 @@ def outcome(client) -> str:
     return client.periodic_job("job").status().runs[0].outcome.value
 
 
-@pytest.mark.parametrize("shape", ["run", "start", "task_group", "next_to_a_worker"])
-def test_sigterm_lets_a_short_run_finish(coord_client, shape):
-    with running(coord_client, shape, 0.3) as program:
+def test_a_run_that_finishes_after_sigterm_is_done(coord_client):
+    with running(coord_client, "run", 0.3) as program:
         program.signal(signal.SIGTERM)
         assert program.wait_for_exit() == 143
 
@@ -106,9 +94,8 @@ def test_sigterm_lets_a_short_run_finish(coord_client, shape):
     assert program.stderr.text == ""
 
 
-@pytest.mark.parametrize("shape", ["run", "start", "task_group"])
-def test_sigterm_cancels_a_long_run_and_lets_it_clean_up(coord_client, shape):
-    with running(coord_client, shape, FOREVER, finish=0.3) as program:
+def test_a_run_that_sigterm_cancels_is_lost(coord_client):
+    with running(coord_client, "run", FOREVER, finish=0.3) as program:
         program.signal(signal.SIGTERM)
         assert program.wait_for_exit() == 143
 

@@ -83,7 +83,6 @@ QUICK = {
     # A leader's `run()` does not wait for the jobs of a worker's block.
     "aio-group-worker-leader-term",
     # A worker's block can await a task that is older than the block.
-    "aio-older-worker-leader-term",
     "aio-older-worker-periodic-term",
     # The allowances of a periodic run and of a job overlap.
     "aio-run-periodic-worker-term",
@@ -103,11 +102,14 @@ QUICK = {
     "aio-run-worker-periodic-term",
     "aio-start-worker-periodic-term",
     "aio-group-worker-periodic-term",
+    # A job finishes between the cleanups inside and around its worker's block.
+    "aio-start-periodic-worker-short",
+    "aio-start-periodic-worker-double",
+    "aio-nested-periodic-worker-short",
     # Each of the other shapes and events runs once.
-    "aio-start-leader-worker-term",
+    "aio-start-worker-leader-term",
     "aio-bare-worker-leader-term",
     "aio-side-worker-leader-term",
-    "aio-nested-periodic-worker-short",
     "aio-uvicorn-worker-leader-term",
     "aio-own_exit-leader-worker-term",
     "aio-start-periodic-worker-ctrl_c",
@@ -182,7 +184,8 @@ def check_work(verdict, row, times):
 
 def check_inner_cleanup(verdict, row, times):
     """The program's cleanup inside a block begins as soon as the signal is let through."""
-    if row.shape not in ("start", "group", "side") or row.is_loss:
+    shapes_with_one = ("start", "group", "side", "nested") if row.api == "aio" else ("start",)
+    if row.shape not in shapes_with_one or row.is_loss:
         return
 
     held_for = signal_held_for(row)
