@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from hashlib import blake2b
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from apscheduler.job import Job
 from apscheduler.triggers.base import BaseTrigger
@@ -95,7 +95,7 @@ def follow(trigger: BaseTrigger, run: datetime | None, last_run: datetime) -> da
     return run
 
 
-def _parts(trigger: BaseTrigger) -> Iterator[BaseTrigger]:
+def _parts(trigger: BaseTrigger) -> Iterator[Any]:
     """Yield the trigger, and all those that it combines."""
     yield trigger
     if isinstance(trigger, AndTrigger | OrTrigger):
@@ -103,7 +103,7 @@ def _parts(trigger: BaseTrigger) -> Iterator[BaseTrigger]:
             yield from _parts(part)
 
 
-def _starts_with_process(trigger: BaseTrigger) -> bool:
+def _starts_with_process(trigger: Any) -> bool:
     """Return whether an interval counts from a moment at which this process was running, as by default."""
     if isinstance(trigger, _CALENDAR_INTERVAL):
         first_day = datetime.fromtimestamp(_PROGRAM_START, trigger.timezone).date()

@@ -114,7 +114,8 @@ class PanicMode:
             self._retain()
 
     def _retain(self) -> None:
-        self._retained = frozendict({key: instance for key, (_, instance) in self._vanished.items()})
+        retained = {key: instance for key, (_, instance) in self._vanished.items()}
+        self._retained = frozendict(retained)  # pyright: ignore[reportCallIssue]  # its stub's `__init__` lacks the argument
 
     def _stop(self, reason: str) -> None:
         logger.warning("instances that vanished are no longer used: %s", reason)
