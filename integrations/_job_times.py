@@ -24,7 +24,7 @@ from apscheduler.triggers.interval import IntervalTrigger
 
 from coord.integrations._job_faults import JobFaults
 
-_CALENDAR_INTERVAL: tuple[type[BaseTrigger], ...] = ()
+_CALENDAR_INTERVAL: tuple[Any, ...] = ()
 with suppress(ImportError):  # new in APScheduler 3.11
     from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
 
