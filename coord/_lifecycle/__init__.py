@@ -47,8 +47,8 @@ as by a second Ctrl-C, it revokes nothing while work is running. `close` also st
 for them only in step 2. At exit, they keep running meanwhile.
 
 An asyncio client cancels its tasks in step 1, which also ends their waits, so it has no steps 3 and 4. It then waits
-briefly for each ``run()`` that something else has cancelled. It closes even if `close` is cancelled, but pins its locks
-until its work has ended, because a cleanup may be using them.
+briefly for each ``run()`` that something else has cancelled. It closes even if `close` is cancelled, but pins the
+locks that its work has taken, in any task, because a cleanup may be using them.
 
 Designs that fail
 -----------------

@@ -25,9 +25,9 @@ class Guard(Protocol):
         ...
 
 
-type _Guards = tuple[weakref.ref[Guard], ...]
+type Guards = tuple[weakref.ref[Guard], ...]
 
-_enclosing: Final = ContextVar[_Guards]("coord_guards", default=())
+_enclosing: Final = ContextVar[Guards]("coord_guards", default=())
 
 
 def enclose(guard: Guard) -> None:
@@ -35,7 +35,12 @@ def enclose(guard: Guard) -> None:
     _enclosing.set(tuple(map(weakref.ref, [*_open(_enclosing.get()), guard])))
 
 
-def _open(references: _Guards) -> list[Guard]:
+def enclosing_guards() -> Guards:
+    """Return the guards in whose blocks the current task is running, or was started."""
+    return _enclosing.get()
+
+
+def _open(references: Guards) -> list[Guard]:
     return [guard for reference in references if (guard := reference()) is not None and guard._has_block()]
 
 

@@ -262,7 +262,7 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
         return not other.lock(name).locked()
 
     await client.queue("x").put("job")
-    await client.register("orders", "127.0.0.1:1", ttl=TTL).open()
+    await client.lock("unrelated", ttl=TTL).acquire()
     STARTED[kind](RECIPES[kind](client), body)
     try:
         await asyncio.wait_for(entered.wait(), PATIENCE)
@@ -272,11 +272,11 @@ async def test_a_cancelled_close_keeps_the_locks_of_a_function_that_is_cleaning_
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(client.close(), 0.1)
 
-        await asyncio.to_thread(until, lambda: not other.instances("orders"), "the client has closed")
+        await asyncio.to_thread(until, lambda: is_free("unrelated"), "the client has released its other lock")
         assert not is_free("own")
 
         may_leave.set()
-        if case == "task of its own":  # coord cannot tell whose lock that is, so it waits for the whole function
+        if case == "task of its own":  # only the function's own task can release a pinned lock
             may_return.set()
         await asyncio.to_thread(until, lambda: is_free("own"), "the end of the block has released the lock")
     finally:
