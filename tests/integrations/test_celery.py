@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
+import celery
 import pytest
 from amqp.exceptions import AccessRefused, NotAllowed
 from celery import Celery
@@ -241,6 +242,7 @@ def test_a_beat_whose_loop_ends_with_an_error_makes_way(coord_client, monkeypatc
     assert not leads(coord_client)
 
 
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="a plain beat of that version ends on such an error too")
 def test_a_restored_task_whose_schedule_fails_does_not_prevent_the_takeover(coord_client, monkeypatch) -> None:
     broken = schedule(3600)
     new_leader(coord_client, broken=broken)
