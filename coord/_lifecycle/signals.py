@@ -13,6 +13,7 @@ from typing import Any, Final
 from coord._core import fork
 from coord._lifecycle import work
 from coord._lifecycle.delayed_exit import begin_delayed_exit, raise_exit
+from coord._lifecycle.waits import waits
 from coord._system.processes import (
     at_fork,
     block_signal,
@@ -122,6 +123,10 @@ class BeforeSigterm:
                     self._handler(number, frame)  # it may be another `BeforeSigterm`, which gets no later signal
                 self._begin()
                 return
+
+            # Another holder would take an echo for the first signal, and the one that is forwarded for a second.
+            if time.monotonic() <= self._begun_at + waits.signal_echo and _holder(self._handler) is not None:
+                return
             if self._skip is not None:
                 self._skip(self._begun_at)
 
@@ -129,10 +134,16 @@ class BeforeSigterm:
             self._handler(number, frame)
 
 
+def _holder(handler: object) -> BeforeSigterm | None:
+    """Return the `BeforeSigterm` whose handler this is, if any."""
+    owner = getattr(handler, "__self__", None)
+    return owner if isinstance(owner, BeforeSigterm) else None
+
+
 def _final_handler(handler: object) -> object:
     """Return the handler that a signal reaches after any number of `BeforeSigterm` objects."""
-    while isinstance(owner := getattr(handler, "__self__", None), BeforeSigterm):
-        handler = owner._handler
+    while (holder := _holder(handler)) is not None:
+        handler = holder._handler
     return handler
 
 
