@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -56,10 +57,12 @@ class Allowance(Work):
 
     Attributes:
         over: Fires once that time is up, on a second SIGTERM, or when a guard around the work is lost.
+        ends_at: When that time is up, on the event loop's clock. It is infinite until the time has begun.
     """
 
     def __init__(self, seconds: float) -> None:
         self.over = OneShotEvent()
+        self.ends_at = math.inf
         self._seconds = seconds
         self._has_begun = False
         self._guards = _enclosing.get()
@@ -70,7 +73,8 @@ class Allowance(Work):
         """Start the time, unless it has started."""
         if not self._has_begun:
             self._has_begun = True
-            self._loop.call_later(self._seconds, self.end)
+            self.ends_at = self._loop.time() + self._seconds
+            self._loop.call_at(self.ends_at, self.end)
         self._end_if_lost()
 
     def end(self) -> None:
@@ -78,8 +82,12 @@ class Allowance(Work):
         if not self.over.fired:
             self.over.fire()
 
+    def is_inside_lost_block(self) -> bool:
+        """Return whether a loss has cancelled a block around the work."""
+        return any(guard._has_lost_block() for guard in _open(self._guards))
+
     def _end_if_lost(self) -> None:
-        if self._has_begun and any(guard._has_lost_block() for guard in _open(self._guards)):
+        if self._has_begun and self.is_inside_lost_block():
             self.end()
 
     def _terminate(self) -> None:

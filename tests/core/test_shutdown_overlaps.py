@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+from contextlib import suppress
 
 import pytest
 
@@ -37,3 +38,35 @@ def test_an_echo_cancels_no_job_beside_a_second_run(monkeypatch: pytest.MonkeyPa
     with pytest.raises(SystemExit):
         asyncio.run(main())
     assert sorted(events) == ["reported", "sent"]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_job_that_is_lost_with_the_lock_around_it_has_its_grace_to_clean_up(hangs: bool) -> None:
+    """The job's claim and the lock share a lease, as they share an outage."""
+    events: list[str] = []
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://", timeout=PATIENCE) as client:
+            started = asyncio.Event()
+
+            async def send(_job: object) -> None:
+                try:
+                    started.set()
+                    await asyncio.Event().wait()
+                finally:
+                    await asyncio.sleep(0.1)
+                    events.append("cleaned")
+                    if hangs:
+                        await asyncio.Event().wait()
+
+            queue = client.queue("mail", ttl=2)
+            await queue.put("alice")
+            with suppress(coord.LockLost):
+                async with client.lock("sender", ttl=2) as guard, queue.consume(send, grace=1).start() as handle:
+                    await started.wait()
+                    await client.lease.revoke(guard.lease)
+                    await handle.wait()
+            assert not handle.running
+
+    asyncio.run(main())
+    assert events == ["cleaned"]
