@@ -70,3 +70,37 @@ def test_a_job_that_is_lost_with_the_lock_around_it_has_its_grace_to_clean_up(ha
 
     asyncio.run(main())
     assert events == ["cleaned"]
+
+
+def test_the_cleanup_of_a_block_may_await_an_older_task_without_cancelling_it() -> None:
+    """The end of the leader's `run()` waits for the exit, which waits for the body of the worker's block."""
+    events: list[str] = []
+
+    async def main() -> None:
+        leading = asyncio.Event()
+        stop = asyncio.Event()
+
+        async def lead(_leader: object) -> None:
+            leading.set()
+            await stop.wait()
+
+        async def send(_job: object) -> None:
+            await leading.wait()
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.sleep(0.2)
+            events.append("sent")
+
+        async with coord.aio.connect("memory://", timeout=PATIENCE) as client:
+            await client.queue("mail").put("alice")
+            leader = asyncio.create_task(client.election("importer").leader_only(lead).run())
+            async with client.queue("mail").consume(send).start() as handle:
+                try:
+                    await handle.wait()
+                finally:
+                    stop.set()
+                    await asyncio.wait([leader], timeout=5)
+                    events.append(f"ended: {leader.done()}")
+
+    with pytest.raises(SystemExit):
+        asyncio.run(main())
+    assert events == ["sent", "ended: True"]
