@@ -17,8 +17,8 @@ interrupt their cleanups, so it is raised after them.
 
 A *scope* is code that step 2 may wait for: the task of a worker, a leader or a periodic job, or the body of a worker's
 block, together with the tasks that it starts. Such code never waits for the exit, because that would be a deadlock.
-An older task that a scope awaits goes on too, but only once the jobs and runs have ended, because it may close what
-they use.
+An older task that a scope awaits or cancels goes on too, but only once the jobs and runs have ended, because it may
+close what they use.
 """
 
 from __future__ import annotations
@@ -105,14 +105,15 @@ class DelayedExit:
                 self._parked.pop(task).set_result(None)
 
     def _holds_up_a_scope(self, task: asyncio.Task[Any]) -> bool:
-        # A scope that really awaits the task has passed its cancellation on, or has begun to wait during its cleanup.
-        # The mere parent of a `TaskGroup` has done neither.
-        awaiters = set(_awaiters(task))
+        # Whoever has cancelled the task expects it to end. A scope that awaits it does so by passing on step 1.
         own_cancellations = 1 if task in self._cancelled_blocks else 0
-        if task.cancelling() <= own_cancellations:
-            awaiters -= self._first_awaiters.get(task, awaiters)
+        if task.cancelling() > own_cancellations:
+            return True
 
-        return any(_resolve(awaiter.get_context().get(_scope)) in self._pending for awaiter in awaiters)
+        # Otherwise a scope must have begun to wait during its cleanup, unlike the mere parent of a `TaskGroup`.
+        awaiters = set(_awaiters(task))
+        later = awaiters - self._first_awaiters.get(task, awaiters)
+        return any(_resolve(awaiter.get_context().get(_scope)) in self._pending for awaiter in later)
 
     def _stop_waiting_for(self, end: asyncio.Future[Any]) -> None:
         """Exit if this was the last scope. As a callback, it does so before a task that waits for `end` continues."""

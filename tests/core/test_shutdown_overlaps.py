@@ -72,7 +72,8 @@ def test_a_job_that_is_lost_with_the_lock_around_it_has_its_grace_to_clean_up(ha
     assert events == ["cleaned"]
 
 
-def test_the_cleanup_of_a_block_may_await_an_older_task_without_cancelling_it() -> None:
+@pytest.mark.parametrize("way", ["awaits it", "cancels it and awaits an event"])
+def test_the_cleanup_of_a_block_may_wait_for_an_older_task(way: str) -> None:
     """The end of the leader's `run()` waits for the exit, which waits for the body of the worker's block."""
     events: list[str] = []
 
@@ -97,8 +98,13 @@ def test_the_cleanup_of_a_block_may_await_an_older_task_without_cancelling_it() 
                 try:
                     await handle.wait()
                 finally:
-                    stop.set()
-                    await asyncio.wait([leader], timeout=5)
+                    if way == "awaits it":
+                        stop.set()
+                        await asyncio.wait([leader], timeout=5)
+                    else:
+                        leader.add_done_callback(lambda _: stop.set())
+                        leader.cancel()
+                        await asyncio.wait_for(stop.wait(), 5)
                     events.append(f"ended: {leader.done()}")
 
     with pytest.raises(SystemExit):
