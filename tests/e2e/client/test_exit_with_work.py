@@ -185,6 +185,8 @@ def test_the_exit_wakes_a_leader_that_waits_for_a_view(launch: Launch, observer:
 # --- jobs that take longer than the grace period
 
 STUCK_JOB = """
+from coord._client import background
+
 handle = start(coord, wait_for_permission, grace=1000)
 waits.stopped_task = 100
 
