@@ -64,15 +64,17 @@ class Allowance(Work):
         self.over = OneShotEvent()
         self.ends_at = math.inf
         self._seconds = seconds
-        self._has_begun = False
         self._guards = _enclosing.get()
         self._loop = asyncio.get_running_loop()
         running[self] = None
 
+    @property
+    def _has_begun(self) -> bool:
+        return self.ends_at != math.inf
+
     def begin(self) -> None:
         """Start the time, unless it has started."""
         if not self._has_begun:
-            self._has_begun = True
             self.ends_at = self._loop.time() + self._seconds
             self._loop.call_at(self.ends_at, self.end)
         self._end_if_lost()
