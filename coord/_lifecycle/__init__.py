@@ -57,7 +57,7 @@ Designs that fail
 job needs. A `TaskGroup` in the main task cancels the writer that a job waits for, and a pool around a `gather()` closes
 under it. Finding the main task also takes private names of asyncio.
 
-*Raise the exit at once, and shield the jobs.* `asyncio.run` then cancels the tasks that those rely on.
+*Raise the exit immediately, and shield the jobs.* `asyncio.run` then cancels the tasks that those rely on.
 
 *Stop leaders only after the jobs.* A supervisor may kill the process before they have saved their progress.
 

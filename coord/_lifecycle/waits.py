@@ -11,34 +11,34 @@ class _Waits:
     """The waits, in seconds. Tests shorten them, and the slots refuse a name that no longer exists."""
 
     stopped_task: float = 2.0
-    """For a task to clean up when it is stopped or its client is closed, after any time that it has to finish."""
+    """How long a stopped task gets to clean up, in addition to its `StopRule.finish`."""
 
     periodic_run: float = 5.0
-    """For a stopped periodic coroutine to finish. That leaves half of Docker's ten seconds for its cleanup."""
+    """How long a stopped periodic coroutine may go on. That leaves half of Docker's ten seconds for its cleanup."""
 
     stopped_work: float = 25.0
-    """For a leader, a periodic job or the body of a worker's block to clean up: at the end of a block, or of ``run()``.
+    """How long a stopped leader, a stopped periodic job or the body of a worker's block gets to clean up.
 
     There is a limit because the function may be waiting for something that happens only afterwards.
     """
 
     slow_block: float = 5.0
-    """For the work of a block to stop, before a warning says that it has not."""
+    """How long the end of a block waits for its work before it logs a warning."""
 
     cancelled_cleanup: float = 5.0
-    """For the cleanup of a coroutine that has already been cancelled, before `stop` or `close` disturbs it."""
+    """How long `stop` and `close` let a coroutine clean up if something else has already cancelled it."""
 
     swallowed_cancellation: float = 0.5
-    """For a cancellation to end a task, before checking whether the task has swallowed it."""
+    """How often the exit checks whether a task has swallowed its cancellation."""
 
     awaited_task: float = 0.1
-    """For a change in what awaits a task, before the delayed exit checks again whether it holds that task up."""
+    """How often a delayed exit checks whether code is waiting for a task that it holds back."""
 
     signal_echo: float = 0.25
-    """For a copy of the first SIGTERM, which does not count as a second: ``timeout`` also signals its process group."""
+    """How long a further SIGTERM counts as a copy of the first. ``timeout`` also signals its process group."""
 
     repeated_cancellation: float = 0.05
-    """For a `TaskGroup` to repeat the exit's cancellation, before a task goes on from the end of its block."""
+    """How long the end of a block waits after the exit. A `TaskGroup` repeats the exit's cancellation meanwhile."""
 
 
 waits: Final = _Waits()

@@ -34,7 +34,7 @@ INTERNAL: Final = StopRule(outlasts_close=False)
 
 
 class Work:
-    """The task of a ``start()``, a call of ``run()``, or a run in progress. Each overrides what concerns it."""
+    """The base class of everything that a shutdown must stop or wait for. By default, its hooks do nothing."""
 
     def _is_busy(self, _loop: object, /) -> bool:
         """Return whether this has a job or a periodic run in progress in an event loop. A signal handler calls this."""

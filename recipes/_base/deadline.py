@@ -26,7 +26,7 @@ class Deadline(NamedTuple):
 
     @staticmethod
     def at(instant: float | None, *, may_wait: bool = True) -> Deadline:
-        """Return the deadline that ends waits and requests at the same time."""
+        """Return a deadline whose `waiting` and `requests` are both `instant`."""
         return Deadline(instant, instant, may_wait)
 
     @staticmethod

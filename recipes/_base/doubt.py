@@ -58,7 +58,8 @@ class Doubt:
     def marking_errors(self, *refusals: type[RequestRefused]) -> Iterator[None]:
         """While in doubt, turn only these refusals into `OutcomeUnknown`.
 
-        The errors by which loops stop or resume keep their class, but their `outcome_known` becomes False.
+        `CallTimeout`, `ClosedError` and `ClusterReset` keep their class, because background loops catch them to decide
+        whether to go on. Their `outcome_known` becomes False.
         """
         try:
             yield
