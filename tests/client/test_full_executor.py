@@ -37,7 +37,9 @@ async def test_on_change(coord_server: FaultyServer, tmp_path: Path, has_cache_f
     cache_file = tmp_path / "cache" if has_cache_file else None
 
     async with coord.aio.connect(coord_server.url, timeout=PATIENCE) as client:
-        config = client.config("/app/", on_change=lambda _change: changed.set(), cache_file=cache_file)
+        config = client.config(
+            "/app/", on_change=lambda _change: changed.set(), call_on_open=False, cache_file=cache_file
+        )
         spy = patch("coord.recipes.config.config.async_in_own_thread", wraps=async_in_own_thread)
         with full_default_executor(), spy as in_own_thread:
             await config.open()

@@ -17,6 +17,7 @@ The modules::
     config_apply     the values that it stores for a file
     config_diff      the differences that it prints
     config_files     the YAML, JSON and TOML documents that it exports
+    config_input     what it reads from standard input
     config_secrets   which values it leaves out
     config_status    which processes have applied a change, and its option --wait
 """

@@ -103,7 +103,8 @@ async def partitioner(client: Any, other: coord.Client) -> Steps:
 
 async def configuration(client: Any, other: coord.Client) -> Steps:
     changes: list[Any] = []
-    config = await resolve(client.config("app/", cache_file="config.json", on_change=changes.append).open())
+    config = client.config("app/", cache_file="config.json", on_change=changes.append, call_on_open=False)
+    await resolve(config.open())
     yield
 
     other.put("app/level", "during")

@@ -1,4 +1,4 @@
-"""`Config.after_fork` subscribes a forked child to the configuration that it has inherited.
+"""A forked child resumes the configuration that it has inherited: by itself, by `after_fork` or by `open`.
 
 `in_child(code)` runs a program that opens `config` and forks, and then runs the code in the child. There, `levels`
 lists what `on_change` has received, and `writer` is a configuration of another client.
@@ -39,7 +39,7 @@ def threads(word):
 
 levels = []
 client = coord.connect(url, timeout=PATIENCE)
-config = client.config(prefix, on_change=lambda change: levels.append(change.new["level"])).open()
+config = client.config(prefix, on_change=lambda change: levels.append(change.new["level"]), call_on_open=False).open()
 config.after_fork()
 until(lambda: config.status().processes, "the parent has reported")
 exec(before_fork)
@@ -78,6 +78,45 @@ def test_a_child_that_starts_during_an_outage_gets_changes_and_reports_them(in_c
         until(lambda: levels == ["debug"], "the callback has run")
         until(lambda: len(writer.status().processes) == 2, "both processes have reported")
     """)
+
+
+def test_a_child_gets_changes_unasked_and_reports_only_once_it_reads(in_child: InChild) -> None:
+    """The program has not kept the second configuration, and the callback of the third reads it."""
+    before_fork = textwrap.dedent("""
+        client.config(prefix, on_change=lambda change: levels.extend(change.new.values()), report=False).open()
+        reading = client.config(prefix, on_change=lambda _: levels.append(reading.current["level"]), call_on_open=False)
+        reading.open()
+        until(lambda: len(config.status().processes) == 2, "both have reported")
+    """)
+    code = """
+        writer.update({"level": "debug"})
+        until(lambda: levels == ["debug"] * 3, "the callbacks have run")
+        until(lambda: not threads("reopen"), "all have resumed")
+        assert not threads("report on")
+
+        config.current
+        until(lambda: len(writer.status().processes) == 3, "the child has reported")
+    """
+    in_child(code, before_fork)
+
+
+def test_a_slow_hook_may_open_what_has_already_resumed(in_child: InChild) -> None:
+    before_fork = "calls = []; own = client.config(prefix, on_change=calls.append).open()"
+    code = """
+        writer.update({"level": "1"})
+        until(lambda: len(calls) == 2, "it has resumed")
+        own.open()
+        writer.update({"level": "2"})
+        until(lambda: len(calls) == 4, "it has the second change")
+
+        seen = [(change.old, change.new) for change in calls[2:]]
+        assert seen == [(None, {"level": "1"}), ({"level": "1"}, {"level": "2"})], seen
+        until(lambda: len(threads("consume")) == 2, "each configuration has one thread for its callback")
+        with contextlib.suppress(coord.UsageError):
+            own.open()
+            sys.exit("it was opened twice")
+    """
+    in_child(code, before_fork)
 
 
 def test_closing_during_the_first_read_does_not_wait_and_leaves_nothing(in_child: InChild) -> None:

@@ -1,7 +1,7 @@
 """Web servers whose configuration changes during a slow first call of `on_change`, or arrives only after an outage.
 
 The first call lasts until the test creates the file "proceed". Each worker keeps writing the level that it has applied
-to a file of its own. No worker reads `current`, which would subscribe it even without `after_fork`.
+to a file of its own. No worker reads `current`, which would subscribe it by itself.
 """
 
 from contextlib import ExitStack
@@ -48,7 +48,7 @@ WSGI = """
 import coord
 import level
 
-config = coord.config("/app/", on_change=level.apply, call_on_open=True, timeout=60).open()
+config = coord.config("/app/", on_change=level.apply, timeout=60).open()
 
 
 def app(environ, start_response):
@@ -58,9 +58,7 @@ def app(environ, start_response):
 GUNICORN_HOOK = """
 def post_worker_init(worker):
     import level
-    from wsgi import config
 
-    config.after_fork()
     level.publish()
 """
 
@@ -80,7 +78,7 @@ async def apply(change):
 
 @asynccontextmanager
 async def lifespan(app):
-    async with coord.aio.config("/app/", on_change=apply, call_on_open=True, timeout=60):
+    async with coord.aio.config("/app/", on_change=apply, timeout=60):
         level.publish()
         yield
 
@@ -97,7 +95,11 @@ def levels(folder: Path) -> list[str]:
     return [file.read_text() for file in folder.glob("worker-*")]
 
 
-@pytest.mark.parametrize(("command", "first_calls"), [(GUNICORN, 1), (UVICORN, 2)], ids=["gunicorn", "fastapi"])
+@pytest.mark.parametrize(
+    ("command", "first_calls"),
+    [(GUNICORN, 1), (f"{GUNICORN} --worker-class=gevent", 1), (UVICORN, 2)],
+    ids=["gunicorn", "gevent", "fastapi"],
+)
 def test_every_worker_ends_with_the_newest_value(
     coord_server: FaultyServer, coord_client: coord.Client, tmp_path: Path, command: str, first_calls: int
 ) -> None:

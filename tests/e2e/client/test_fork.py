@@ -248,7 +248,8 @@ def test_a_child_gets_the_changes_from_before_its_first_use(forked_server: Serve
 import coord, queue
 
 changes = queue.SimpleQueue()
-with coord.connect(endpoint) as client, client.config("missed-config/", on_change=changes.put) as config:
+client = coord.connect(endpoint)
+with client, client.config("missed-config/", on_change=changes.put, call_on_open=False) as config:
     def look():
         client.put("missed-config/level", "debug")
         assert config.current == {"level": "debug"}

@@ -21,7 +21,7 @@ def say(text):
     os.write(1, f"{text} in {os.getpid()}.\\n".encode())
 
 def subscribe(name):
-    return coord.config("/shop/", on_change=lambda change: say(f"{name} changed"), timeout=60).open()
+    return coord.config("/shop/", on_change=lambda _: say(f"{name} changed"), call_on_open=False, timeout=60).open()
 
 # A process of the application's own, which is no sign that the pool has started.
 billiard.Process(target=threading.Event().wait, daemon=True).start()
@@ -43,9 +43,6 @@ def retire():
 
 @signals.worker_process_init.connect
 def in_worker(**_):
-    for thread in threading.enumerate():  # if coord has begun to resume, let it win the race
-        if "reopen" in thread.name:
-            thread.join()
     try:
         by_hand.open()
     except coord.UsageError:

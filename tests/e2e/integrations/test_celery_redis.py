@@ -25,7 +25,8 @@ import os
 import coord
 
 if "FOLLOW" in os.environ:  # before Celery is imported
-    config = coord.config("/shop/", on_change=lambda change: os.write(1, b"changed in %d.\\n" % os.getpid())).open()
+    say = lambda change: os.write(1, b"changed in %d.\\n" % os.getpid())
+    config = coord.config("/shop/", on_change=say, call_on_open=False).open()
 
 from celery import Celery
 

@@ -62,7 +62,7 @@ class Command(LeaderCommand):
 queue = coord.queue("jobs")
 worker = queue.consume(handle).start()
 job = periodic.start()
-with coord.config("/app/", defaults={"round": 0}, on_change=changed) as config:
+with coord.config("/app/", defaults={"round": 0}, on_change=changed, call_on_open=False) as config:
     call_command(Command())
 """
 

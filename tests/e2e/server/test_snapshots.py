@@ -151,15 +151,16 @@ def test_a_cache_file_that_is_newer_than_a_restored_backup_is_copied(
 ) -> None:
     """The application is stopped during the restore, which raises the server's revision beyond that of the file."""
     file = tmp_path / "app.json"
-    with coord.connect(f"embedded://{tmp_path}/old") as client:
+    with coord.connect(f"embedded://{tmp_path}/data") as client:
         client.config("/app/").update({"level": "old", "size": 1})
         client.maintenance.snapshot(tmp_path / "snapshot")
         client.config("/app/").update({"level": "new"})
         client.config("/app/", cache_file=file).open().close()
     content = file.read_text()
 
-    run(sys.executable, "-m", "coord", "snapshot", "restore", tmp_path / "snapshot", "--data-dir", tmp_path / "new")
-    with coord.connect(f"embedded://{tmp_path}/new") as client:
+    (tmp_path / "data").rename(tmp_path / "old")
+    run(sys.executable, "-m", "coord", "snapshot", "restore", tmp_path / "snapshot", "--data-dir", tmp_path / "data")
+    with coord.connect(f"embedded://{tmp_path}/data") as client:
         client.config("/app/").update(later_change)
         client.config("/app/", cache_file=file).open().close()
 

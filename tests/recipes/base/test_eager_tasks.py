@@ -62,7 +62,7 @@ async def use_registry(client: coord.aio.Client) -> None:
 async def use_configuration(client: coord.aio.Client) -> None:
     changed = asyncio.Event()
 
-    async with client.config("app/", on_change=lambda _: changed.set()) as config:
+    async with client.config("app/", on_change=lambda _: changed.set(), call_on_open=False) as config:
         await client.put("app/color", "red")
         await changed.wait()
         assert config.current == {"color": "red"}

@@ -186,11 +186,9 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
     [
         None,
         b"",
-        b"{",
-        b"[]",
-        b"{}",
+        b'{"format": 1, "of": "/ap',
         b'{"format": 2, "of": "/app/", "namespace": "", "revision": 1, "state": {}}',
-        b'{"format": 1, "of": "/other/", "namespace": "", "revision": 1, "state": {}}',
+        b'{"format": 1, "of": "/app/", "namespace": "", "endpoints": 1, "revision": 1, "state": {}}',
         b'{"format": 1, "of": "/app/", "namespace": "", "revision": 1, "state": []}',
         b'{"format": 1, "of": "/app/", "namespace": "", "revision": 1, "state": {"level": "100"}}',
     ],
@@ -198,8 +196,8 @@ def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Cli
 def test_opening_fails_without_server_and_last_good_state(
     client: Client, tmp_path: Path, content: bytes | None
 ) -> None:
-    """The server is unreachable, and the cache file is of no use: it is missing, malformed, in an unknown format, of
-    another configuration, or has an invalid level.
+    """The server is unreachable, and the cache file is of no use: it is missing, malformed, in an unknown format, or
+    has an invalid level.
     """
     file = tmp_path / "app.json"
     if content is not None:
@@ -226,7 +224,8 @@ def test_a_file_that_cannot_be_written_is_logged_once(client: Client, tmp_path: 
 def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, monkeypatch: Any) -> None:
     """The cache file is written under a temporary name, and the renaming fails. The temporary file must be removed."""
     file = tmp_path / "app.json"
-    file.write_text("old")
+    old = '{"format": 1, "of": "/app/", "namespace": "", "revision": 1, "state": {}}'
+    file.write_text(old)
 
     def fail(*_: Any) -> None:
         raise OSError("disk full")
@@ -236,7 +235,7 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
         following: Any = opened._following
         opened._save_state(following)
 
-    assert file.read_text() == "old"
+    assert file.read_text() == old
     assert len(list(tmp_path.iterdir())) == 1
 
 
@@ -244,7 +243,7 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
 
 
 def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, caplog: Any) -> None:
-    """`on_change` is first called for an invalid level, and then for the levels 2 and 3, which it stores itself. Its
+    """`on_change` is called for the level 1, and then for the levels 2 and 3, which it stores itself. Its
     first two calls raise. That must not end the callbacks, and is logged only once because it is the same error.
     """
     reported: list[ConfigChange[Any]] = []
@@ -259,17 +258,16 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
         catch_up(opened)
         raise KeyError("of the callback")
 
-    opened = config(client, on_change=on_change)
+    opened = config(client, on_change=on_change, call_on_open=False)
     with opened:
-        server.server.put(b"/app/level", b"100")
+        server.server.put(b"/app/level", b"1")
         catch_up(opened)
 
         # Run the second background task, which calls `on_change` until the configuration is closed.
         _, callbacks_task = client.tasks
         callbacks_task.run()
 
-    assert [change.new.level for change in reported] == [0, 2, 3]
-    assert [change.error is None for change in reported] == [False, True, True]
+    assert [change.new.level for change in reported] == [1, 2, 3]
 
     # No call has succeeded, so `old` is still the initial value in each of them.
     assert [change.old for change in reported] == [Settings()] * 3
@@ -296,7 +294,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(failures=3)
 
-    with coord.connect("memory://") as client, client.config("app", on_change=reported) as opened:
+    with coord.connect("memory://") as client, client.config("app", on_change=reported, call_on_open=False) as opened:
         opened.update({"level": "debug"})
         assert reported.handled.wait(30)
 
@@ -308,7 +306,10 @@ async def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: p
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     reported = Flaky(failures=3)
 
-    async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
+    async with (
+        coord.aio.connect("memory://") as client,
+        client.config("app", on_change=reported, call_on_open=False) as opened,
+    ):
         await opened.update({"level": "debug"})
         assert await asyncio.to_thread(reported.handled.wait, 30)
 

@@ -1,6 +1,7 @@
-"""A copy of the settings, or of a section, stores no text from a file or the environment, whatever it is called."""
+"""An update stores no text from a file or the environment along with a change, whatever the text is called."""
 
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 import pytest
 
@@ -10,6 +11,8 @@ from coord.errors import UsageError
 FILE = """
 phrase = "hunter2"
 workers = 4
+level = "info"
+brokers = ["hunter2@first", "second"]
 db = { host = "primary", phrase = "hunter2", port = 1 }
 replicas = [{ phrase = "hunter2", port = 1 }]
 limits = { ann = 1 }
@@ -28,6 +31,8 @@ class Db:
 class Settings:
     phrase: str = ""
     workers: int = 1
+    level: Literal["info", "debug"] = "debug"
+    brokers: list[str] = field(default_factory=list)
     db: Db = field(default_factory=Db)
     replicas: list[Db] = field(default_factory=list)
     limits: dict[str, int] = field(default_factory=dict)
@@ -49,6 +54,10 @@ def file(coord_client, tmp_path):
         (None, lambda now: {**now, "db": {"port": 2}, "replicas": [], "routes": {}}),
         (None, lambda now: {"db": {**now["db"], "port": 2}}),
         (None, lambda now: {"replicas": [{**now["replicas"][0], "port": 2}]}),
+        (None, lambda now: {"phrase": now["phrase"], "workers": 8}),
+        (None, lambda now: {"phrase": now["phrase"], "name": ""}),
+        (Settings, lambda now: {"routes": {**now.routes, "bob": "second"}}),
+        (Settings, lambda now: {"brokers": now.brokers[:1]}),
         (Settings, lambda now: {"db": replace(now.db, port=2)}),
         (Settings, lambda now: replace(now, replicas=[*now.replicas, Db()])),
     ],
@@ -66,10 +75,10 @@ def test_a_copy_is_refused(file, model, change, as_function):
     ("model", "change"),
     [
         pytest.param(None, lambda now: {"phrase": now["phrase"]}, id="one value"),
-        pytest.param(None, lambda _: {"db/host": "primary", "workers": 8}, id="some fields"),
+        pytest.param(Settings, lambda _: {"level": "info", "workers": 8}, id="a choice"),
         pytest.param(None, lambda _: {"db": {"host": "a", "phrase": "b", "port": 1}}, id="new text"),
         pytest.param(None, lambda now: {"limits": {**now["limits"], "bob": 2}}, id="numbers"),
-        pytest.param(Settings, lambda now: {"routes": {**now.routes, "bob": "second"}}, id="a declared map"),
+        pytest.param(Settings, lambda _: {"routes/bob": "first"}, id="an entry by its path"),
         pytest.param(Settings, lambda now: replace(now, workers=8), id="a returned model"),
         pytest.param(Settings, lambda _: {"replicas": [Db(port=2)]}, id="the defaults of a class"),
     ],

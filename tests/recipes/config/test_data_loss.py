@@ -179,12 +179,12 @@ def test_a_starting_process_keeps_a_copy_of_a_cache_file_with_lost_values(
         coord_client.config("/app/", cache_file=file).open().close()
 
     assert json.loads(file.read_text())["state"] == {"level": "5", "name": "production"}
-    copies = [json.loads(copy.read_text()) for copy in tmp_path.glob("app.json.previous")]
-    assert copies == ([json.loads(content)] if is_copied else [])
+    copies = [json.loads(copy.read_text())["state"] for copy in tmp_path.glob("app.json.previous")]
+    assert copies == ([saved] if is_copied else [])
 
 
 def test_a_change_during_the_start_is_no_loss(coord_client: Any, tmp_path: Path) -> None:
-    """A needless copy would replace one that has lost values."""
+    """A needless copy would hide lost values behind newer ones."""
     file = tmp_path / "app.json"
     coord_client.config("/app/").update({"level": 1})
     coord_client.config("/app/", cache_file=file).open().close()
@@ -193,7 +193,7 @@ def test_a_change_during_the_start_is_no_loss(coord_client: Any, tmp_path: Path)
         if change.old is None:
             opened.update({"level": 2})
 
-    opened = coord_client.config("/app/", cache_file=file, on_change=change_before_the_first_save, call_on_open=True)
+    opened = coord_client.config("/app/", cache_file=file, on_change=change_before_the_first_save)
     opened.open().close()
 
     assert json.loads(file.read_text())["state"] == {"level": "2"}

@@ -12,7 +12,7 @@ def apply(change: coord.ConfigChange) -> None:
 
 def subscribe() -> None:
     coord.config("/app/").update({"level": "debug"})
-    coord.config("/app/", on_change=apply, call_on_open=True).open()
+    coord.config("/app/", on_change=apply, on_error=lambda error: print(error.revision)).open()
     assert_type(coord.config("/app/").current, dict[str, Any])
     coord.config("/app/", model=dict).close()
     assert_type(coord.config("/app/", defaults_on_timeout=True).open().stale, bool)
