@@ -37,8 +37,7 @@ class FunctionRules(Checked, ABC):
     def _label(self) -> str: ...
 
     @abstractmethod
-    def check(self) -> bool:
-        """Raise unless the guard is held."""
+    def _check(self) -> bool: ...
 
     @abstractmethod
     def _is_lost(self) -> bool: ...
@@ -55,7 +54,7 @@ class FunctionRules(Checked, ABC):
         try:
             if runner is not None:
                 pin.run_by(runner)  # before the check too, because a release may unpin a call that has no runner
-            self.check()
+            self._check()
             if self._giving_up:
                 raise NotOwner(f"{self._label} is being given up, so no function can start under it", name=self.name)
             if self._hold.ticket.ledger.closed:
@@ -87,9 +86,9 @@ class FunctionRules(Checked, ABC):
     # --- calls that wait for a thread
 
     def _check_before_thread(self) -> None:
-        """Like `check`, for a call of `to_thread` that may have waited for a free thread."""
+        """Check the guard for a call of `to_thread` that may have waited for a free thread."""
         try:
-            self.check()
+            self._check()
         except NotOwner as error:
             if self._refuses_waiting_calls():
                 error.add_note("the function was waiting for a thread; use asyncio.to_thread() if it needs no guard")
