@@ -14,6 +14,7 @@ Owning::
     hold           the keys that one acquisition owns, and whether they are lost
     guard          the application's handle on a hold, with a table of its states
     guard_tables   finds the guard to release, if threads, tasks or generators share one recipe object
+    loss_notice    tells an asyncio block of a loss, until it has heard
     functions      when a function may start under a guard
     pins           keeps a guard's keys until the functions that run under it have returned
     fencing        transactions that commit only while their sender owns the key

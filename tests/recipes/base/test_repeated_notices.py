@@ -1,0 +1,148 @@
+"""An asyncio block hears of its loss until it stops, and its cleanup is left alone.
+
+The tables combine how the block first hears of the loss, where it runs, and what it then does.
+"""
+
+import asyncio
+import gc
+from contextlib import AsyncExitStack, suppress
+from itertools import product
+
+import pytest
+
+from coord._core.subtasks import async_call_in_subtask
+from coord.errors import LockLost
+from coord.ops import Delete, Txn
+from coord.recipes._base.ownership import loss_notice
+from coord.recipes.locks.lock import AsyncLock
+from tests.support.direct_backend import Sandbox
+
+pytestmark = pytest.mark.asyncio_timeout(10)
+
+CHECK = 0.002
+
+
+@pytest.fixture(autouse=True)
+def quick_checks_without_the_collector(monkeypatch):
+    monkeypatch.setattr(loss_notice, "CHECK_SECONDS", CHECK)
+    gc.disable()
+    yield
+    gc.enable()
+
+
+async def forever():
+    await asyncio.Event().wait()
+
+
+async def waiting(client, _held):
+    client.lose()
+    await forever()
+
+
+async def busy(client, _held):
+    client.lose()
+    while True:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+
+
+async def waiting_for_a_task(client, held):
+    await asyncio.gather(waiting(client, held))
+
+
+async def writing(client, held):
+    client.sandbox.server.txn(Txn(then=(Delete(held.key),)))
+    await held.put("offset")
+
+
+async def checking(client, held):
+    client.lose()
+    held.check()
+
+
+async def failing_rollback(client, held):
+    try:
+        await waiting(client, held)
+    finally:
+        raise ConnectionError("the rollback has failed")
+
+
+STEPS = [waiting, busy, waiting_for_a_task, writing, checking, failing_rollback]
+PLACES = ["block", "subtask", "nested locks"]
+
+
+async def run_under_a_lock(place, work):
+    """Run `work(client, held)`, and expect an error. The code after the block must be left alone."""
+    client = Sandbox().client()
+    with pytest.raises((LockLost, ConnectionError)):  # noqa: PT012
+        async with AsyncExitStack() as stack:
+            if place == "nested locks":
+                await stack.enter_async_context(AsyncLock(client, "outer"))
+            held = await stack.enter_async_context(AsyncLock(client, "stock"))
+            await (async_call_in_subtask(work, client, held) if place == "subtask" else work(client, held))
+
+    assert asyncio.current_task().cancelling() == 0
+    await asyncio.sleep(5 * CHECK)
+
+
+@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("place", PLACES)
+async def test_a_block_that_discards_its_notice_is_cancelled_again(step, place):
+    async def work(client, held):
+        with suppress(Exception, asyncio.CancelledError):
+            await step(client, held)
+        await forever()
+
+    await run_under_a_lock(place, work)
+
+
+# `checking` also loses an outer lock, which is news to the block.
+@pytest.mark.parametrize(
+    ("step", "place"), [row for row in product(STEPS, PLACES) if row != (checking, "nested locks")]
+)
+async def test_a_cleanup_is_not_interrupted(step, place):
+    cleaned = []
+
+    async def work(client, held):
+        try:
+            await step(client, held)
+        finally:
+            for _ in range(2):
+                with suppress(LockLost):
+                    await held.put("last write")
+                await asyncio.sleep(10 * CHECK)
+            cleaned.append(True)
+
+    await run_under_a_lock(place, work)
+    assert cleaned
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_a_loop_that_stores_its_errors_is_cancelled_after_its_second_write(place):
+    errors = []
+
+    async def work(client, held):
+        while True:
+            try:
+                await writing(client, held)
+            except LockLost as error:
+                errors.append(error)
+            await asyncio.sleep(5 * CHECK)
+
+    await run_under_a_lock(place, work)
+    assert len(errors) == 2
+
+
+@pytest.mark.parametrize("step", [writing, failing_rollback])
+async def test_a_block_that_stores_its_notice_is_cancelled_in_the_end(step, monkeypatch):
+    monkeypatch.setattr(loss_notice, "RECANCEL_SECONDS", 5 * CHECK)
+    errors = []
+
+    async def work(client, held):
+        try:
+            await step(client, held)
+        except (LockLost, ConnectionError) as error:
+            errors.append(error)
+        await forever()
+
+    await run_under_a_lock("block", work)
+    assert len(errors) == 1
