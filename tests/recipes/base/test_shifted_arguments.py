@@ -1,6 +1,7 @@
 """A name template above another decorator that supplies an argument, so that the others may shift."""
 
 import functools
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -45,7 +46,6 @@ def test_an_argument_that_may_have_shifted_must_be_a_keyword(coord_client: coord
         pytest.param(lambda account, amount, session: ann_is_locked(), ("ann", 50), id="the field is first"),
         pytest.param(lambda self, account, session: ann_is_locked(), (None, "ann"), id="it is first after self"),
         pytest.param(lambda amount, account, *, session: ann_is_locked(), (50, "ann"), id="keyword-only session"),
-        pytest.param(lambda amount, account, session=None: ann_is_locked(), (50, "ann"), id="optional session"),
     ],
 )
 def test_other_calls_lock_the_account(
@@ -53,3 +53,33 @@ def test_other_calls_lock_the_account(
 ) -> None:
     debit = coord_client.lock("accounts/{account}")(with_session_keyword(function))
     assert debit(*arguments)
+
+
+SIGNATURES = [
+    lambda session, account, amount: account,
+    lambda session, account, amount=1: account,
+    lambda session, account="main", amount=1: account,
+    lambda session, amount=1, account="main": account,
+    lambda session, account, *amounts: account,
+    lambda session, amount=1, *, account="main": account,
+]
+
+
+@pytest.mark.parametrize("signature", SIGNATURES)
+@pytest.mark.parametrize("inserts", [False, True])
+def test_no_call_locks_another_account_than_its_function_gets(coord_client, signature, inserts):
+    @functools.wraps(signature)
+    def is_protected(*args, **kwargs):
+        account = signature(*["session"] * inserts, *args, **kwargs)
+        return coord.lock(f"accounts/{account}").locked()
+
+    charge = coord_client.lock("accounts/{account}")(is_protected)
+    outcomes = set()
+    for count, keywords in itertools.product(
+        range(5), [{}, {"account": "ann"}, {"amount": 5}, {"account": "ann", "amount": 5}]
+    ):
+        try:
+            outcomes.add(charge(*"abcd"[:count], **keywords))
+        except coord.UsageError, TypeError:
+            continue
+    assert outcomes == {True}
