@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -38,19 +38,10 @@ class Guards[T](dict[T, object]):
 
     __slots__ = ("__weakref__",)
 
-    def take(self, caller: object, otherwise: Callable[[object], bool]) -> T | None:
-        """Remove and return the caller's newest guard.
-
-        If it has none, take the newest guard whose acquirer `otherwise` accepts, or else return None.
-        """
-        entries = dict(self).items()
-
-        for guard, acquirer in reversed(entries):
+    def take(self, caller: object) -> T | None:
+        """Remove and return the caller's newest guard, or None if it has none."""
+        for guard, acquirer in reversed(dict(self).items()):
             if acquirer == caller and self.pop(guard, _TAKEN) is not _TAKEN:
-                return guard
-
-        for guard, acquirer in reversed(entries):
-            if otherwise(acquirer) and self.pop(guard, _TAKEN) is not _TAKEN:
                 return guard
         return None
 
