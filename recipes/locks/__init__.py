@@ -9,6 +9,7 @@ The kinds of locks::
     lock             the plain lock
     rlock            the reentrant lock
     rwlock           the read/write lock
+    lock_queue       keeps a lock and a read/write lock of one name from being held together
     semaphore        the semaphore
     permits          the rule by which a semaphore admits its contenders
     multi            several locks, acquired together

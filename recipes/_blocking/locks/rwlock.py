@@ -13,11 +13,12 @@ from coord._core.misuse import Checked
 from coord._core.model import DEFAULT
 from coord.recipes._base.deadline import call_deadline
 from coord.recipes._base.keys import both_of
-from coord.recipes._base.ownership.wait_queue import WaitQueue, reader_rules, writer_rules
+from coord.recipes._base.ownership.wait_queue import WaitQueue, writer_rules
 from coord.recipes._base.recipe import RecipeClient
 from coord.recipes._blocking._base.ownership.guard import Guard
 from coord.recipes._blocking.locks.base import LockBase
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
+from coord.recipes.locks.lock_queue import LockQueue
 
 
 class _Side(LockBase[Guard]):
@@ -40,14 +41,14 @@ class ReadLock(_Side):
     """The shared side of a read/write lock."""
 
     def _queue(self, backend: Backend) -> WaitQueue:
-        return WaitQueue(backend, reader_rules(self._key))
+        return LockQueue(backend, self._key, "read")
 
 
 class WriteLock(_Side):
     """The exclusive side of a read/write lock."""
 
     def _queue(self, backend: Backend) -> WaitQueue:
-        return WaitQueue(backend, writer_rules(self._key))
+        return LockQueue(backend, self._key, "write")
 
 
 class RWLock(Checked):
@@ -65,7 +66,8 @@ class RWLock(Checked):
         label: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty or a duration is invalid.
+        UsageError: If the name is empty or a duration is invalid. Also on acquiring, while a `lock` or an `election`
+            of the same name is in use.
         LockTimeout, CallTimeout, RequestRefused, LockLost: From the ``with`` statement, as for `lock`.
 
     Example:

@@ -129,6 +129,23 @@ def test_permissions(auth_server: ServerProcess, api: Api) -> None:
             api.run(client.auth.users())
 
 
+@pytest.mark.parametrize("kind", ["lock", "rwlock"])
+def test_an_account_for_one_kind_of_lock_needs_no_access_to_the_other(auth_server, kind):
+    with coord.connect(auth_server.endpoint, **ROOT) as root:
+        root.auth.add_role(kind)
+        root.auth.grant(kind, "stock/" if kind == "lock" else "coord/rwlocks/stock/", prefix=True)
+        root.auth.add_user(kind, "l")
+        root.auth.grant_role(kind, kind)
+        try:
+            with coord.connect(auth_server.endpoint, user=kind, password="l") as client:
+                for _ in range(2):
+                    with client.lock("stock") if kind == "lock" else client.rwlock("stock").write() as held:
+                        assert held.txn().commit()
+        finally:
+            root.auth.delete_user(kind)
+            root.auth.delete_role(kind)
+
+
 def test_users_roles_and_permissions_are_listed(auth_server: ServerProcess, api: Api) -> None:
     with api.connect(auth_server.endpoint, **ROOT) as client:
         auth = client.auth

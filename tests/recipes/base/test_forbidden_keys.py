@@ -22,30 +22,33 @@ CALLS: dict[str, Callable[[Any], object]] = {
 }
 
 
-def deny_next_request(client: DirectBackend) -> None:
-    client.failures.append(PermissionDenied("no", code=7, text="no"))
+def deny_next_requests(client: DirectBackend, call: str) -> int:
+    """Return how many are denied. A lock tries again without its look at the read/write lock of its name."""
+    count = 2 if call == "lock" else 1
+    client.failures += [PermissionDenied("no", code=7, text="no") for _ in range(count)]
+    return count
 
 
 @pytest.mark.parametrize("call", CALLS)
 def test_a_forbidden_call_sends_no_deletion(call: str) -> None:
     client = Sandbox().client()
-    deny_next_request(client)
+    denied = deny_next_requests(client, call)
 
     with pytest.raises(PermissionDenied):
         CALLS[call](client)
 
-    assert len(client.requests) == 1
+    assert len(client.requests) == denied
     assert not client.keeper.tickets
 
 
 async def test_a_forbidden_asyncio_lock_sends_no_deletion() -> None:
     client = Sandbox().client()
-    deny_next_request(client)
+    denied = deny_next_requests(client, "lock")
 
     with pytest.raises(PermissionDenied):
         await AsyncLock(client, "a").acquire()
 
-    assert len(client.requests) == 1
+    assert len(client.requests) == denied
     assert not client.keeper.tickets
 
 
@@ -53,7 +56,7 @@ async def test_a_forbidden_asyncio_lock_sends_no_deletion() -> None:
 def test_a_key_is_deleted_if_only_the_retry_of_its_creation_was_forbidden(call: str) -> None:
     sandbox = Sandbox()
     client = sandbox.client()
-    lose_responses(client, APPLIED, then=lambda: deny_next_request(client))
+    lose_responses(client, APPLIED, then=lambda: deny_next_requests(client, call))
 
     with pytest.raises(PermissionDenied):
         CALLS[call](client)

@@ -296,8 +296,8 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     lock = Lock(client, "stock")
     lock.acquire().release()
 
-    # The server refuses the next request.
-    client.failures.append(PermissionDenied("no", code=7, text="no"))
+    # The server refuses the join, with and without its look at the read/write lock of that name.
+    client.failures += [PermissionDenied("no", code=7, text="no") for _ in range(2)]
     with pytest.raises(PermissionDenied):
         lock.acquire()
 

@@ -173,8 +173,6 @@ def test_read_and_write_take_the_sides_of_read_write_locks() -> None:
         assert is_free(RWLock(client, "b").read()) is False
         assert is_free(RWLock(client, "b").write()) is False
 
-        # Plain locks are independent of read/write locks.
-        assert is_free(Lock(client, "a")) is True
         assert is_free(Lock(client, "c")) is False
 
         # An attempt that fails on "b" does not keep "0".

@@ -5,8 +5,16 @@ A `Sandbox` is a simulated server and clock. A call that waits advances the cloc
 - `client.while_waiting` holds actions that run, one at a time, when a call of that client would block.
 """
 
+from itertools import product
+
+import pytest
+
 from coord._core.model import KeyValue, LeaseState
+from coord.errors import UsageError
+from coord.ops import Put, Txn
 from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.contenders import rwlock_contenders
 from tests.support.direct_backend import Sandbox
@@ -28,11 +36,38 @@ def test_a_reader_waits_for_a_writer_that_waits() -> None:
     assert writer.state is LeaseState.HELD
 
 
-def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
+PLAIN = {
+    "lock": lambda client: Lock(client, "stock"),
+    "rlock": lambda client: RLock(client, "stock"),
+    "one of several locks": lambda client: Locks(client, "apples", "stock"),
+}
+SHARED = {
+    "reader": lambda client: RWLock(client, "stock").read(),
+    "writer": lambda client: RWLock(client, "stock").write(),
+    "one of several readers": lambda client: Locks(client, read=["pears", "stock"]),
+}
+KINDS = PLAIN | SHARED
+
+
+@pytest.mark.parametrize(("first", "second"), [*product(PLAIN, SHARED), *product(SHARED, PLAIN)])
+def test_a_name_that_one_kind_of_lock_holds_is_refused_to_the_other(first, second):
     sandbox = Sandbox()
-    with RWLock(sandbox.client(), "stock").write(), Lock(sandbox.client(), "stock") as held:
+    late = KINDS[second](sandbox.client())
+
+    with KINDS[first](sandbox.client()):
+        with pytest.raises(UsageError, match=r"rwlock\(\).write\(\)"):
+            late.acquire()
+        assert not late.locked()
+
+    assert late.acquire(blocking=False)
+
+
+def test_data_and_other_locks_below_its_name_do_not_stop_a_reader():
+    sandbox = Sandbox()
+    sandbox.server.txn(Txn(then=(Put(b"stock/12", b""),)))
+
+    with Lock(sandbox.client(), "stock/apples"), RWLock(sandbox.client(), "stock").read() as held:
         assert held.state is LeaseState.HELD
-        assert len(Lock(sandbox.client(), "stock").contenders()) == 1
 
 
 def test_contenders_report_their_mode_and_whether_they_hold() -> None:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 from coord.recipes._base.keys import both_of, writers_of
 from coord.recipes._base.ownership.guard import GuardBase
-from coord.recipes._base.ownership.wait_queue import QueueRules, WaitQueue, reader_rules, writer_rules
+from coord.recipes._base.ownership.wait_queue import QueueRules, reader_rules, writer_rules
+from coord.recipes.locks.lock_queue import LockQueue
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient
@@ -51,7 +52,7 @@ class RWLockScenario(Contention):
 
     async def contend(self, client: SimClient, writes: bool) -> int:
         shape = self.shape
-        line = WaitQueue(client.backend, WRITES if writes else READS)
+        line = LockQueue(client.backend, NAME, "write" if writes else "read")
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     def lane_of(self, key: bytes) -> QueueRules:
