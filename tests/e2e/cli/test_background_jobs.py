@@ -4,6 +4,7 @@ Each script starts `sleep` as its job or daemon, and writes that process's ID to
 """
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from tests.support.waiting import PATIENCE, until
 pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")]
 
 SLEEP = """sh -c 'echo $$ >"$0"; exec sleep 600' "$0" """
+SERVER = shlex.quote("import os, sys, time; print(os.getpid(), file=open(sys.argv[1], 'w')); time.sleep(600)")
 STARTED = 'until [ -s "$0" ]; do sleep 0.02; done'
 
 QUICK_SUPERVISOR = (
@@ -53,35 +55,34 @@ def running(wrapper: list[str], script: str, folder: Path) -> Iterator[tuple[sub
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def test_the_job_of_a_failed_script_has_ended_when_the_lock_is_released(
+def test_the_job_of_a_script_has_ended_when_the_lock_is_released(
     coord_lock: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    with running([*coord_lock, "failed", "--"], f"{SLEEP} & {STARTED}; exit 3", tmp_path) as (holder, job):
-        assert holder.wait(PATIENCE + launch.GRACE_SECONDS) == 3
+    with running([*coord_lock, "left", "--"], f"{SLEEP} & {STARTED}", tmp_path) as (holder, job):
+        assert holder.wait(PATIENCE + launch.GRACE_SECONDS) == 70
         assert not alive(job)
-    assert "which the failed command has left" in capfd.readouterr().err
+    assert f"stopping process {job} ('sleep')" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("status", [0, 3])
 @pytest.mark.parametrize(
-    ("start", "status", "lease", "survives"),
+    ("start", "lease", "survives"),
     [
-        (f"timeout 600 {SLEEP}", 3, "1 ", False),
-        (f"trap '' TERM; {SLEEP}", 3, "1 ", False),
-        (f"setsid {SLEEP}", 3, "1 ", True),
-        (f"nohup {SLEEP}", 3, "1 ", True),
-        (SLEEP, 0, "1 ", True),
-        (SLEEP, 3, "", True),
+        (f"timeout 600 {SLEEP}", "1 ", False),
+        (f"trap '' TERM; {SLEEP}", "1 ", False),
+        (f"setsid {SLEEP}", "1 ", True),
+        (f"nohup {SLEEP}", "1 ", True),
+        (f"nohup env --default-signal=HUP {sys.executable} -c {SERVER} $0", "1 ", True),
+        (SLEEP, "", True),
     ],
-    ids=["own group", "ignores SIGTERM", "setsid", "nohup", "success", "no lock"],
+    ids=["own group", "ignores SIGTERM", "setsid", "nohup", "nohup and its own SIGHUP", "no lock"],
 )
-def test_only_jobs_are_stopped_and_only_after_a_failure_under_a_lock(
-    start: str, status: int, lease: str, survives: bool, tmp_path: Path
-) -> None:
+def test_only_jobs_under_a_lock_are_stopped_and_that_is_never_a_success(start, lease, survives, status, tmp_path):
     environment = ["env", "--default-signal=HUP", f"COORD_SUPERVISED_LEASE={lease}"]
     parent = ["sh", "-c", '"$@"; exit', "sh"]  # stands for coord, which leads the process group
     wrapper = [*environment, *parent, sys.executable, "-c", QUICK_SUPERVISOR]
     with running(wrapper, f"{start} >/dev/null 2>&1 & {STARTED}; exit {status}", tmp_path) as (supervisor, job):
-        assert supervisor.wait(PATIENCE) == status
+        assert supervisor.wait(PATIENCE) == (status or (0 if survives else 70))
         assert alive(job) == survives
 
 
