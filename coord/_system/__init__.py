@@ -8,6 +8,7 @@ and loads psutil on first use. Its modules can be read in any order; files.py is
     Time and files
       clock           a monotonic clock that keeps running while the machine is suspended
       files           private files, positioned reads and writes, durability and file locks
+      attendance      whether a person has started this process, at a terminal or a display
       reservation     a lock on a path that, unlike a lock file, cannot be deleted
 
     Sockets and event loops
