@@ -9,7 +9,7 @@ and loads psutil on first use. Its modules can be read in any order; files.py is
       clock           a monotonic clock that keeps running while the machine is suspended
       files           private files, positioned reads and writes, durability and file locks
       attendance      whether a person has started this process, at a terminal or a display
-      reservation     a lock on a path that, unlike a lock file, cannot be deleted
+      directory_marks says that a process still relies on a directory, even after its deletion
 
     Sockets and event loops
       sockets         socket options, and waiting for sockets in a thread

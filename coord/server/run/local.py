@@ -4,8 +4,7 @@
 until it exits, so there is only one per directory. It stops after `COORD_LOCAL_IDLE` seconds without connections or
 leases (300 by default, 0 for never).
 
-Deleting the directory also deletes that lock. The server therefore stops when its files are gone, and reserves the
-directory's path in a way that cannot be deleted, so that its successor waits for it.
+Deleting the directory also deletes that lock. The server therefore stops when its files are gone.
 """
 
 from __future__ import annotations
@@ -19,18 +18,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from coord._core.version import __version__
-from coord._core.waiting import Mailbox
 from coord._system.files import try_lock, unlock
-from coord._system.reservation import reserve
 from coord.server.config.server_config import ServerConfig
 from coord.server.run.process import serve
 from coord.server.server import Server
 
 IDLE_SECONDS = 300.0
 SOCKET = "server.sock"
-
-LINGER_SECONDS = 10.0
-"""The longest that a server whose data was deleted delays its successor. It covers locks with the default TTL."""
 
 _PEER_URL = "http://localhost:2380"  # only advertised, never bound
 
@@ -41,7 +35,6 @@ class LocalServerFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.socket = directory / SOCKET
-        self._longest_ttl = 0
         self._lock = -1
         self._released = False
 
@@ -68,13 +61,7 @@ class LocalServerFiles:
         unfinished.replace(self._directory / "server.json")
         return True
 
-    def wait_for_predecessor(self) -> bool:
-        """Wait until any server whose files were deleted has exited. Return False if ours were deleted as well."""
-        notice = f"waiting for an earlier server to exit, whose files in {self._directory} were deleted\n"
-        reserve(self._directory, on_wait=lambda: sys.stderr.write(notice))
-        return self._has_lock_file()
-
-    def check(self, server: Server) -> None:
+    def check(self) -> None:
         """Check that the server's files still exist.
 
         Raises:
@@ -82,24 +69,8 @@ class LocalServerFiles:
         """
         if self._released:  # `release_if_idle` has removed the socket
             return
-        if self._has_data() and self.socket.exists() and self._has_lock_file():
-            return
-
-        # `outlast_leases` needs this after the server has stopped.
-        lessor = server.member.state.lessor
-        self._longest_ttl = max(map(lessor.granted_ttl, lessor.ids()), default=0)
-        raise FileNotFoundError(f"files in {self._directory} were deleted")
-
-    def outlast_leases(self) -> None:
-        """If the data is gone, wait for its leases to expire, but at most `LINGER_SECONDS`.
-
-        The next server would grant their locks again.
-        """
-        if not self._has_data():
-            Mailbox().wait(min(self._longest_ttl, LINGER_SECONDS))  # nothing is posted to it, so this only sleeps
-
-    def _has_data(self) -> bool:
-        return (self._directory / "data").exists()
+        if not ((self._directory / "data").exists() and self.socket.exists() and self._has_lock_file()):
+            raise FileNotFoundError(f"files in {self._directory} were deleted")
 
     def _has_lock_file(self) -> bool:
         """Return whether ``data.lock`` is still the file that this process has locked."""
@@ -145,13 +116,11 @@ def main(argv: Sequence[str]) -> int:
     """Serve the directory given on the command line, and return the exit code."""
     directory = Path(argv[0])
     files = LocalServerFiles(directory)
-    if not (files.acquire() and files.wait_for_predecessor()):
+    if not files.acquire():
         sys.stderr.write(f"another local server is using {directory}\n")
         return 1
 
-    code = serve(configuration(directory), on_idle=files.release_if_idle, watchdog=files.check)
-    files.outlast_leases()
-    return code
+    return serve(configuration(directory), on_idle=files.release_if_idle, watchdog=files.check)
 
 
 def configuration(directory: Path) -> ServerConfig:

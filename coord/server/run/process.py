@@ -32,7 +32,7 @@ the default of 5 ms, a put took 10 ms on a disk with 0.3 ms of latency."""
 
 _WATCHDOG_SECONDS = 0.25
 
-type Watchdog = Callable[[Server], None]
+type Watchdog = Callable[[], None]
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _NAMES = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
@@ -124,7 +124,7 @@ async def _run_server(server: Server, stopping: asyncio.Event, watchdog: Watchdo
     collector = IdleGarbageCollector(lambda: server.calls)
     timers = [Periodic(loop, GC_CHECK_SECONDS, collector.check, server.fail)]
     if watchdog is not None:
-        timers.append(Periodic(loop, _WATCHDOG_SECONDS, partial(watchdog, server), server.fail))
+        timers.append(Periodic(loop, _WATCHDOG_SECONDS, watchdog, server.fail))
 
     try:
         # A signal must also interrupt startup while it is still waiting for a leader.

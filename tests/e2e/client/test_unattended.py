@@ -16,7 +16,7 @@ module._container = str
 exec(sys.argv[1])
 try:
     coord.connect()
-except coord.NotConfigured as error:
+except coord.errors.NotConfigured as error:
     print(error)
 """
 TERMINAL = "os.dup2(os.openpty()[1], 0)"
