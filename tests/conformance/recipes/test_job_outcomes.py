@@ -105,7 +105,7 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_cl
     """
     end, expected = ENDINGS[ending]
     mail = client.queue("mail")
-    job_id = mail.put("x", unique_key="only")
+    job_id = mail.put("x", unique_key="only", rerun=False)
 
     with pytest.raises(WaitTimeout):
         retry_until_response(lambda: outcome(api, api_client, job_id, timeout=0))
@@ -120,7 +120,7 @@ def test_an_early_and_a_late_waiter_agree(client: coord.Client, api: Api, api_cl
     join_thread()
 
     # The job has ended, so its unique key is free again.
-    next_id = mail.put("x", unique_key="only")
+    next_id = mail.put("x", unique_key="only", rerun=False)
     assert next_id != job_id
 
     late = outcome(api, api_client, job_id, timeout=0)

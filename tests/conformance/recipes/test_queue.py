@@ -86,7 +86,7 @@ def process_jobs(client: coord.Client) -> int:
             raise KeyError
 
     for number in range(100):
-        mail.put(number, unique_key=str(number))
+        mail.put(number, unique_key=str(number), rerun=False)
     worker = mail.consume(handle, concurrency=200).start()
     mail.join(PATIENCE)
 

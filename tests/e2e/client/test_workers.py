@@ -161,7 +161,7 @@ def test_exactly_the_failing_jobs_are_dead(server_kind: str, start: Start, tmp_p
         # Every hundredth job always fails.
         items = [{"number": n, "seconds": 0.5, "fails": n % 100 == 50} for n in range(JOBS)]
         with ThreadPoolExecutor(16) as pool:
-            ids = list(pool.map(lambda item: work.put(item, unique_key=str(item["number"])), items))
+            ids = list(pool.map(lambda item: work.put(item, unique_key=str(item["number"]), rerun=False), items))
 
         workers = [start(url, style) for style in styles]
 

@@ -216,10 +216,10 @@ def test_a_break_is_attributed_to_the_console(url, client, visit):
 
 def test_an_action_that_does_nothing_says_why(url, client, visit):
     queue = client.queue("unique", max_attempts=1)
-    queue.put("dies", unique_key="key")
+    queue.put("dies", unique_key="key", rerun=False)
     with suppress(ValueError), queue.take():
         raise ValueError
-    queue.put("has the key now", unique_key="key")
+    queue.put("has the key now", unique_key="key", rerun=False)
     page = visit(url, "queue?name=unique")
 
     def confirm(button: str, label: str, meanwhile, reason: str) -> None:

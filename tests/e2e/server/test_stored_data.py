@@ -149,7 +149,7 @@ def test_jobs(client):
 
     waiting = {job.value: job for job in queue.waiting().jobs}
     assert [failure.error for failure in waiting[b"retried"].failures] == ["try again"]
-    assert queue.put("again", unique_key="order/7") == waiting[b'{"order":7}'].id
+    assert queue.put("again", unique_key="order/7", rerun=False) == waiting[b'{"order":7}'].id
     assert queue.put("again", dedup_key="request-1") == waiting[b"\x00bytes"].id
 
     def drain():

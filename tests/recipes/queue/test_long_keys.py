@@ -13,8 +13,8 @@ ITEM = b"x" * 700_000
 @pytest.mark.parametrize("maxsize", [0, 1])
 def test_a_large_job_has_duplicates_and_a_successor(coord_client: coord.Client, maxsize: int) -> None:
     mail = coord_client.queue("mail", maxsize=maxsize)
-    first = mail.put(ITEM, unique_key=KEY)
-    assert mail.put(ITEM, unique_key=KEY) == first
+    first = mail.put(ITEM, unique_key=KEY, rerun=False)
+    assert mail.put(ITEM, unique_key=KEY, rerun=False) == first
 
     with mail.take():
         successor = mail.put(ITEM, unique_key=KEY, rerun=True)
@@ -29,7 +29,7 @@ def test_a_job_is_put_if_its_original_ends_between_two_requests(
     coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mail = coord_client.queue("mail")
-    first = mail.put(ITEM, unique_key=KEY)
+    first = mail.put(ITEM, unique_key=KEY, rerun=False)
     resolve = Retrier.resolve
 
     async def end_the_original_after_a_failure(self, request):
@@ -40,7 +40,7 @@ def test_a_job_is_put_if_its_original_ends_between_two_requests(
         return result
 
     monkeypatch.setattr(Retrier, "resolve", end_the_original_after_a_failure)
-    second = mail.put(ITEM, unique_key=KEY)
+    second = mail.put(ITEM, unique_key=KEY, rerun=False)
 
     with mail.take(timeout=0) as job:
         assert job.id == second != first
@@ -48,4 +48,4 @@ def test_a_job_is_put_if_its_original_ends_between_two_requests(
 
 def test_an_item_that_is_too_large_is_refused(coord_client: coord.Client) -> None:
     with pytest.raises(RequestTooLarge):
-        coord_client.queue("mail").put(ITEM * 2, unique_key=KEY)
+        coord_client.queue("mail").put(ITEM * 2, unique_key=KEY, rerun=False)

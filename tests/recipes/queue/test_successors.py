@@ -47,7 +47,7 @@ def test_a_put_without_rerun_creates_no_successor(sandbox):
     first = refresh(mail, "first")
 
     with mail.take():
-        assert mail.put("second", unique_key="k") == first
+        assert mail.put("second", unique_key="k", rerun=False) == first
     assert mail.empty()
 
 
@@ -88,7 +88,7 @@ def test_a_successor_that_is_not_woken_keeps_its_key_and_starts_later(sandbox):
     job.release()
     assert drain(mail) == []
 
-    assert mail.put("third", unique_key="k") == second
+    assert mail.put("third", unique_key="k", rerun=False) == second
     assert not mail.revive(first)
     sandbox.clock.advance(RECHECK_SECONDS + 1)
     assert drain(mail) == ["second"]
@@ -117,7 +117,7 @@ async def test_jobs_that_end_together_wake_their_successors_together():
     async with coord.aio.connect("memory://") as client:
         mail = client.queue("mail")
         for key in keys:
-            await mail.put("first", unique_key=key)
+            await mail.put("first", unique_key=key, rerun=False)
 
         with contextlib.ExitStack() as stack:
             async with mail.consume(handle, concurrency=len(keys)).start():
@@ -156,7 +156,7 @@ async def test_a_successor_is_woken_if_a_thread_outlives_the_last_attempt(monkey
 
     async with coord.aio.connect("memory://", namespace="shop/") as client:
         mail = client.queue("mail", max_attempts=1)
-        await mail.put("first", unique_key="k")
+        await mail.put("first", unique_key="k", rerun=False)
 
         if ending == "worker":
             worker = mail.consume(handle).start()
@@ -207,3 +207,10 @@ def test_a_successor_needs_and_takes_no_space(sandbox):
         with pytest.raises(QueueFull):
             mail.put("one too many", timeout=0)
     assert drain(mail) == ["other", "second"]
+
+
+def test_a_unique_key_needs_a_decision_about_a_running_job(coord_client):
+    mail = coord_client.queue("mail")
+    with pytest.raises(UsageError, match="needs rerun="):
+        mail.put("first", unique_key="k")
+    assert mail.empty()

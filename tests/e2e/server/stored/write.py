@@ -128,7 +128,7 @@ def write_jobs(client):
     queue.put("retried")
     queue.take().nack(reason="try again", delay=0)
 
-    queue.put({"order": 7}, unique_key="order/7")
+    queue.put({"order": 7}, unique_key="order/7", rerun=False)
     queue.put(b"\x00bytes", dedup_key="request-1")
     queue.put_many(["first of two", "second of two"])
     queue.put("urgent", priority=1)
@@ -147,7 +147,7 @@ def write_jobs(client):
     opentelemetry.uninstrument()
 
     refreshes = client.queue("refreshes", ttl=TTL)
-    refreshes.put("running", unique_key="index")
+    refreshes.put("running", unique_key="index", rerun=False)
     running = refreshes.take()
     refreshes.put("successor", unique_key="index", rerun=True)
     return taken, running
