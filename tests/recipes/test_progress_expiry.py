@@ -28,7 +28,7 @@ class Site:
     def wait(self, minutes, step=10):
         for _ in range(minutes // step):
             self.now += 60 * step
-            Progress(self.client, f"other-{self.now}").begin().finish()
+            Progress(self.client, f"other-{self.now}", part="all").begin().finish()
 
     def parts(self):
         return {part.name: part.state for part in self.job().status().parts}

@@ -191,7 +191,7 @@ async def partitioner(client: Any) -> Steps:
 
 
 async def progress(client: Any) -> Steps:
-    async with entering(client.progress("a", total=4)):
+    async with entering(client.progress("a", total=4, part="all")):
         pass
     yield
     assert (await resolve(client.progress("a").status())).percent == 100

@@ -195,7 +195,7 @@ class Application:
         with (
             root.register("orders", "127.0.0.1:3"),
             root.party("team").join(),
-            root.progress("import"),
+            root.progress("import", part="all"),
             root.election("other"),
         ):
             await sleep(0.5)

@@ -412,7 +412,7 @@ def test_crashed_parts_and_their_cleanup(client: coord.Client) -> None:
     assert parts("abandoned") == {"a": PartState.VANISHED}
     assert parts("endless") == {"ended": PartState.FINISHED, "running": PartState.RUNNING}
 
-    with client.progress("any other job"):
+    with client.progress("any other job", part="all"):
         pass
     assert parts("abandoned") == {}
     assert parts("endless") == {"running": PartState.RUNNING}

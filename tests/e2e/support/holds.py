@@ -114,7 +114,7 @@ async def membership(client: Any) -> Held:
 
 @holds
 async def progress(client: Any) -> Held:
-    reporter = await resolve(client.progress("job").begin())
+    reporter = await resolve(client.progress("job", part="all").begin())
     return Held(lambda: reporter.report(1), reporter.finish)
 
 

@@ -233,7 +233,7 @@ async def watch(client: Any) -> None:
         await resolve(watched.next())
 
 
-@waits(lambda other: other.progress("x").begin())
+@waits(lambda other: other.progress("x", part="all").begin())
 async def progress(client: Any) -> None:
     await _read_forever(client.progress("x").changes())
 

@@ -33,7 +33,7 @@ RECIPES: dict[str, Callable[[Any], Any]] = {
     "register": lambda client: client.register("orders", "a:1"),
     "register, with a check": lambda client: client.register("orders", "a:1", check=bool),
     "party": lambda client: client.party("workers").join(),
-    "progress": lambda client: client.progress("import", total=3),
+    "progress": lambda client: client.progress("import", total=3, part="all"),
     "partitioner": lambda client: client.partitioner("orders", shards=2),
     "double barrier": lambda client: client.double_barrier("round", parties=1),
     "lock": lambda client: client.lock("stock"),

@@ -28,7 +28,7 @@ async def work() -> None:
     assert_type(await aio.topic("news").publish("x"), int)
     async for message in aio.topic("news").subscribe():
         assert_type(message.value, bytes)
-    async with aio.progress("import", total=3) as share:
+    async with aio.progress("import", total=3, part="all") as share:
         share.report(1.5)
     assert_type((await aio.progress("import").status()).done, float)
     async for event in aio.monitor("workers").changes():

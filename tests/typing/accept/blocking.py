@@ -91,7 +91,7 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
 
     assert_type(client.rate_limit("mails", 10, per="1m", burst=3).try_acquire(2), bool)
 
-    with client.progress("import", total=3) as share:
+    with client.progress("import", total=3, part="all") as share:
         share.report(1, "row")
     for status in client.progress("import").changes():
         assert_type(status.percent, float | None)
