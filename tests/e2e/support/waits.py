@@ -211,7 +211,7 @@ async def cache(client: Any) -> None:
     await _follow_changes(client.cache("x/", prefix=True))
 
 
-@waits(lambda other: other.party("x").join().open())
+@waits(lambda other: other.party("x").join(id="a").open())
 async def party(client: Any) -> None:
     await resolve(client.party("x").wait(2, timeout=None))
 
