@@ -177,3 +177,47 @@ def test_unset_fields_that_do_not_fit_are_ignored(unset: object) -> None:
     """Any client can write the metadata, and the producer may have had another version of the model."""
     content = Content(json.dumps({"city": "Oslo", "zip": ""}).encode(), {"unset": unset})
     assert ItemModel(Address).decode(content).model_fields_set == {"city", "zip"}
+
+
+class Tag(BaseModel, frozen=True):
+    name: str
+    color: str = "red"
+    path: tuple[int, ...] = ()
+    groups: frozenset[int] = frozenset()
+
+
+class Tagged(BaseModel):
+    tags: set[Tag] = set()
+    nested: frozenset[frozenset[Tag]] = frozenset()
+
+
+TAGS = {
+    Tag(name="a"),
+    Tag(name="b", color="red"),
+    Tag(name="c", path=(1, 2)),
+    Tag(name="c", path=(2, 1), color="red"),
+}
+
+
+def set_fields(tags):
+    return {tag: tag.model_fields_set for tag in tags}
+
+
+def test_the_members_of_a_set_keep_their_unset_fields(sandbox):
+    [received] = drain(mail_queue(sandbox, Tagged(tags=TAGS, nested=[frozenset(TAGS)]), model=Tagged))
+
+    [nested] = received.nested
+    assert set_fields(received.tags) == set_fields(nested) == set_fields(TAGS)
+
+
+def test_a_member_of_a_set_is_recognized_in_another_order_and_by_a_newer_model():
+    class NewerTag(Tag, frozen=True):
+        size: int = 0
+
+    # These numbers collide in a set, so their order is that of their insertion.
+    content = ItemModel(set[Tag]).encode({Tag(name="d", groups=frozenset([0, 8]))})
+    [member] = json.loads(content.value)
+    member["groups"].reverse()
+
+    [received] = ItemModel(set[NewerTag]).decode(Content(json.dumps([member]).encode(), content.metadata))
+    assert received.model_fields_set == {"name", "groups"}
