@@ -4,6 +4,8 @@ Workers delete expired keys whenever they begin a part, so `wait(minutes)` runs 
 only the wall clock, and so no lease expires.
 """
 
+import secrets
+
 import pytest
 
 from coord.ops import Get
@@ -23,7 +25,8 @@ class Site:
         self.now = 1e9
 
     def job(self, part=None):
-        return Progress(self.client, "import", total=10, part=part)
+        """Without a name, the part gets a new one."""
+        return Progress(self.client, "import", total=10, part=part or secrets.token_hex(8))
 
     def wait(self, minutes, step=10):
         for _ in range(minutes // step):
@@ -113,7 +116,7 @@ def test_the_first_part_of_the_next_night_deletes_a_large_job(site):
 
 @pytest.mark.parametrize(("part", "limit"), [("same", 3), (None, 7 * 24 * 2 + 4)])
 def test_a_name_that_is_used_forever_does_not_grow(site, part, limit):
-    """It runs twice an hour. A named part replaces its earlier attempts, and an unnamed one is kept for a week."""
+    """It runs twice an hour. A part replaces its earlier attempts, and one with a new name is kept for a week."""
     for _ in range(9 * 24 * 2):
         site.now += 1800
         site.job(part).begin().finish()

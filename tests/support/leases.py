@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import coord
+from coord._core.coroutines import run_blocking
 
 
 def revoke_unnoticed(client: coord.Client, lease: int) -> None:
@@ -23,3 +24,8 @@ def stalled_keeper(client: Any) -> Iterator[None]:
         yield
     finally:
         resume.set()
+
+
+def recipes_lease(client: coord.Client, ttl: float = 10) -> int:
+    """Return the lease that the client's locks and registrations with this TTL use."""
+    return run_blocking(client._backend.session(ttl, deadline=None)).lease

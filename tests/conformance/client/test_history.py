@@ -25,6 +25,7 @@ from coord.errors import PermissionDenied, UsageError
 from coord.types import EventHistory, HistoryEvent
 from tests.conformance.conftest import QUICK
 from tests.conftest import make_server
+from tests.support.leases import recipes_lease
 from tests.support.servers import ServerProcess
 from tests.support.waiting import in_thread, until
 
@@ -41,8 +42,8 @@ def actions(history: EventHistory) -> list[str]:
 
 
 def named_lease(client: coord.Client) -> int:
-    """Return the client's lease once it has its process key."""
-    lease = client.session().lease
+    """Return the lease of the client's recipes once it has its process key."""
+    lease = recipes_lease(client)
     until(lambda: lease in client.processes(), "the process key")
     return lease
 
@@ -190,7 +191,7 @@ def test_services_configurations_queues_and_jobs_have_a_history(client: coord.Cl
     named_lease(other)
     other.register("orders", "amqp://shop:hunter2@127.0.0.1:1", metadata={"token": "hunter2"}).open()
     client.drains("orders").add(reason="upgrade")
-    other.lease.revoke(other.session().lease)
+    other.lease.revoke(recipes_lease(other))
     other.close()
 
     change = client.config("/app/", author="ann").update_stored({"workers": "2", "password": "hunter2"})

@@ -26,6 +26,7 @@ def test_the_session_and_its_guards_are_lost_when_revoke_returns(client: coord.C
     on_another_lease = client.lock("prices", ttl=TTL + 1).acquire()
 
     client.lease.revoke(session.lease, record=record)
+    client.lease.revoke(held.lease, record=record)
 
     assert session.state is LeaseState.LOST
     assert session.cause == "expired"
@@ -37,7 +38,7 @@ def test_the_session_and_its_guards_are_lost_when_revoke_returns(client: coord.C
     assert on_another_lease.state is LeaseState.HELD
     on_another_lease.release()
     with client.lock("stock", ttl=TTL) as again:
-        assert again.lease != session.lease
+        assert again.lease != held.lease
 
 
 async def test_an_asyncio_guard_is_lost_when_revoke_returns(endpoint: str, prefix: bytes) -> None:

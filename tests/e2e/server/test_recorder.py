@@ -37,6 +37,7 @@ from tests.e2e.support import subprocesses
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support import golang
 from tests.support.authority import Authority
+from tests.support.leases import recipes_lease
 from tests.support.servers import ETCD, ServerProcess
 from tests.support.waiting import in_thread, until
 
@@ -210,7 +211,7 @@ def test_a_recording_equals_a_replay_wherever_the_store_is_compacted(
 ) -> None:
     """Recorders take over from each other during a random workload. One read is made before any compaction."""
     choose = random.Random(1)
-    lease = client.session(ttl=60).lease
+    lease = recipes_lease(client, 60)
     until(lambda: lease in client.processes(), "the process key")
     held: list[ExitStack] = []
 

@@ -25,7 +25,7 @@ from coord.ops import Delete, Txn
 from coord.testing.server import FaultyServer
 from coord.types import Locks, Once, RLock, RWLock, Semaphore, Unique
 from tests.support.direct_backend import DirectBackend, Sandbox
-from tests.support.leases import revoke_unnoticed
+from tests.support.leases import recipes_lease, revoke_unnoticed
 from tests.support.waiting import PATIENCE, until
 
 
@@ -208,7 +208,7 @@ def test_losses_in_the_background_are_logged_once(caplog: pytest.LogCaptureFixtu
 
         # An outage is the partition below. The other two faults are caused here.
         if fault == "revocation":
-            revoke_unnoticed(client, client.session(3).lease)
+            revoke_unnoticed(client, recipes_lease(client, 3))
         elif fault == "deletion":
             leased = [item.key for item in client.range("", prefix=True).items if item.lease]
             client.txn().then(*map(Delete, leased)).commit()
