@@ -72,7 +72,7 @@ class Application:
         locks = {
             "lock": lambda: client.lock("stock", ttl=PATIENCE),
             "rlock": lambda: client.rlock("ledger", ttl=PATIENCE),
-            "writer": lambda: client.rwlock("stock", ttl=PATIENCE).write(),
+            "writer": lambda: client.rwlock("prices", ttl=PATIENCE).write(),
             "permit": lambda: client.semaphore("stock", 1, ttl=PATIENCE),
             "leader": lambda: client.election("chief", ttl=PATIENCE).lead(),
         }

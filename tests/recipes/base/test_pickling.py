@@ -16,6 +16,7 @@ from coord.recipes._methods import AsyncRecipes
 from tests.support.both_apis import APIS, as_async, as_callback, resolve, run_with_client, sleep
 
 ARGUMENTS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
+    "progress": (("progress",), {"part": "all"}),
     "barrier": (("barrier", 1), {}),
     "double_barrier": (("double_barrier", 1), {}),
     "every": (("1h",), {"name": "every"}),
