@@ -1,5 +1,25 @@
 """Events that clients and recipes emit for metrics, tracing and logging. Subscribe with `add_listener`."""
 
-from coord._core.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChanged, Lost, Released, add_listener
+from coord._core.events import (
+    Acquired,
+    AnyEvent,
+    CallEnded,
+    CallRetried,
+    LeaderChanged,
+    LimitsChanged,
+    Lost,
+    Released,
+    add_listener,
+)
 
-__all__ = ["Acquired", "AnyEvent", "CallEnded", "CallRetried", "LeaderChanged", "Lost", "Released", "add_listener"]
+__all__ = [
+    "Acquired",
+    "AnyEvent",
+    "CallEnded",
+    "CallRetried",
+    "LeaderChanged",
+    "LimitsChanged",
+    "Lost",
+    "Released",
+    "add_listener",
+]

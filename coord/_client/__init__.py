@@ -19,6 +19,7 @@ What recipes run on::
     leases/              the thread that renews leases and cleans up their keys; also `client.lease`
     watch_stream/        the stream that all watches of a client share
     background           background tasks, as threads or as asyncio tasks, and the list of those that have failed
+    impatient            the copies of that backend for limits with `fail_open`
     outage               lets non-blocking calls fail immediately during a long outage
 
 The path of a call::

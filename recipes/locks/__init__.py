@@ -11,6 +11,7 @@ The kinds of locks::
     rwlock           the read/write lock
     lock_queue       keeps a lock and a read/write lock of one name from being held together
     semaphore        the semaphore
+    fail_open_semaphore   the semaphore that outlasts an outage
     permits          the rule by which a semaphore admits its contenders
     multi            several locks, acquired together
     adoption         takes over a lock that its holder has detached

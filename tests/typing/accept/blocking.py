@@ -60,6 +60,8 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
             assert_type(change.gained, bool)
     with client.semaphore("pool", 3) as held:
         assert_type(held.fence, int)
+    with client.semaphore("pool", 3, fail_open=0.25) as nothing:
+        assert_type(nothing, None)
 
     with client.once("migrate-42", max_attempts=3) as first:
         assert_type(first.fence, int)
