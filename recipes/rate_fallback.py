@@ -6,7 +6,7 @@ That bucket also counts the tokens that the server has granted, or each outage w
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from coord._backend.backend import Backend
 from coord._backend.patience import QUIET_SECONDS
@@ -15,9 +15,7 @@ from coord.recipes._base import admission
 from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.fail_open import Fallback, PerClient
 from coord.recipes._base.recipe import RecipeClient
-
-if TYPE_CHECKING:
-    from coord.recipes.rate_limit import BucketState, TokenBucket
+from coord.recipes.token_bucket import BucketState, TokenBucket
 
 FIRST_SWEEP: Final = 1000
 """The number of buckets from which on the full ones are dropped, whenever that number has doubled."""

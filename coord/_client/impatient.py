@@ -10,12 +10,12 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Self
 
+from coord._backend.backend import Backend
 from coord._backend.ledger import Ticket
 from coord._backend.patience import Patience
 from coord._backend.renewal import Session
 from coord._backend.waits import CLEANUP_SECONDS
 from coord._client.calls import Call
-from coord._client.network_backend import AsyncBackend, BlockingBackend, _NetworkBackend
 from coord._core.error_groups import TRANSIENT
 from coord._core.waiting import Listen, Post
 from coord.errors import RequestRefused
@@ -25,19 +25,27 @@ BURST_THREADS = 64
 """Each of this many blocked threads gives a further request another patience, which cannot be extended later."""
 
 
-class _Impatient(_NetworkBackend):
-    """A copy of a client's backend. The client must stay referenced, because the copy does not keep its leases."""
+class _Impatient(Backend):
+    """A mixin for a copy of a client's backend. Only the original keeps the client's leases alive."""
 
     _patience: Patience
     _pending: set[object]  # the requests of blocked threads
     _is_pinging = False
 
     @classmethod
-    def copy_of(cls, backend: _NetworkBackend, patience: Patience) -> Self:
+    def copy_of(cls, backend: Backend, patience: Patience) -> Self:
         """Return a backend that shares the connection, the keeper and the watches of `backend`."""
         copied = cls.__new__(cls)
         vars(copied).update(vars(backend), _patience=patience, _pending=set(), _impatient={})
         return copied
+
+    @abstractmethod
+    async def _wait_patiently[T](
+        self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
+    ) -> T | None: ...
+
+    @abstractmethod
+    async def _send_patiently[T](self, call: Call[T], deadline: float | None) -> T: ...
 
     @abstractmethod
     async def _send_until_silent[T](self, call: Call[T], deadline: float | None) -> T: ...
@@ -81,9 +89,9 @@ class _Impatient(_NetworkBackend):
         while True:
             ping_at = self.now() + max(patience.seconds, (self.now() - began) / 2)
             if until is not None and until <= ping_at:
-                return await super()._wait(attempt_unless_silent, listen_to_both, until=until, session=session)
+                return await self._wait_patiently(attempt_unless_silent, listen_to_both, until=until, session=session)
 
-            result = await super()._wait(attempt_unless_silent, listen_to_both, until=ping_at, session=session)
+            result = await self._wait_patiently(attempt_unless_silent, listen_to_both, until=ping_at, session=session)
             if result is not None:
                 return result
             await self._ping()
@@ -102,7 +110,7 @@ class _Impatient(_NetworkBackend):
             self._is_pinging = False
 
 
-class ImpatientBackend(_Impatient, BlockingBackend):
+class ImpatientThreads(_Impatient):
     """For a blocking client. A blocked thread cannot be told to go on waiting, so a slow request is sent again."""
 
     async def _send_until_silent[T](self, call: Call[T], deadline: float | None) -> T:
@@ -114,10 +122,10 @@ class ImpatientBackend(_Impatient, BlockingBackend):
             while left:
                 due = self.now() + max(left, self._patience.seconds * len(self._pending) / BURST_THREADS)
                 if deadline is not None and deadline <= due:
-                    return await BlockingBackend._send(self, call, deadline)
+                    return await self._send_patiently(call, deadline)
 
                 try:
-                    return await BlockingBackend._send(self, call, due)
+                    return await self._send_patiently(call, due)
                 except TRANSIENT:
                     left = self._patience.time_left(began, due)
                     if left and call.write:
@@ -128,7 +136,7 @@ class ImpatientBackend(_Impatient, BlockingBackend):
         raise self._patience.give_up()
 
 
-class ImpatientAsyncBackend(_Impatient, AsyncBackend):
+class ImpatientTasks(_Impatient):
     """For an asyncio client."""
 
     async def _send_until_silent[T](self, call: Call[T], deadline: float | None) -> T:
@@ -150,7 +158,7 @@ class ImpatientAsyncBackend(_Impatient, AsyncBackend):
         timer = loop.call_later(left, check, began + left)
         try:
             async with scope:
-                return await AsyncBackend._send(self, call, deadline)
+                return await self._send_patiently(call, deadline)
         except TimeoutError:  # `CallTimeout` is one too
             if scope.expired():
                 raise self._patience.give_up() from None

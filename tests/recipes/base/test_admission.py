@@ -15,7 +15,7 @@ from coord.recipes._base import admission
 from coord.recipes._base.deadline import NEVER, Deadline
 from coord.recipes._base.ownership.wait_queue import WaitQueue, lock_rules, reader_rules
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
-from coord.recipes.rate_limit import Rate, TokenBucket
+from coord.recipes.token_bucket import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimWorld
 from tests.support.caller_limits import callers_limited_to

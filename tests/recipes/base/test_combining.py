@@ -13,7 +13,7 @@ from coord.ops import Put, Txn
 from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.exactly_once.combining import ALONE
 from coord.recipes.counter import Bounds, CounterOptions, StoredCounter
-from coord.recipes.rate_limit import Rate, TokenBucket
+from coord.recipes.token_bucket import Rate, TokenBucket
 from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimCancelled, SimWorld
 

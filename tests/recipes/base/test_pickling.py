@@ -48,7 +48,7 @@ async def async_work(*_: object) -> None:
     pass
 
 
-async def public_objects(source: Any, client: Any, function: Callable[..., Any]) -> AsyncIterator[tuple[str, object]]:
+async def public_objects(source: Any, client: Any, function: Callable[..., Any]) -> AsyncIterator[tuple[str, object]]:  # noqa: PLR0915
     """Yield each recipe of `source` before and during its use, and the objects that recipes and clients hand out."""
     async with AsyncExitStack() as stack:
 
@@ -79,6 +79,7 @@ async def public_objects(source: Any, client: Any, function: Callable[..., Any])
         yield "a job", (job := await enter(pending))
         yield "a guard's event", job.lost
         yield "a guard's transaction", job.txn()
+        yield "a semaphore with fail_open", source.semaphore("lenient", 1, fail_open=1)
         yield "a read lock", recipes["rwlock"].read()
         yield "a write lock", recipes["rwlock"].write()
         yield "a snapshot", recipes["cache"].snapshot

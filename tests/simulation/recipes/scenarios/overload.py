@@ -11,7 +11,7 @@ from typing import Any
 
 from coord.recipes.counter import CounterOptions, StoredCounter
 from coord.recipes.locks.permits import Demand
-from coord.recipes.rate_limit import Rate
+from coord.recipes.token_bucket import Rate
 from tests.simulation.recipes.scenarios import (
     counter,
     election,
