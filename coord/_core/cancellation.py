@@ -2,12 +2,18 @@
 
 A cancellation carries a message. A cleanup in a ``finally`` clause keeps the exception alive, and so does any error
 that replaces it on its way out. Once the task has caught them and gone on, the message is freed.
+
+`asyncio.gather` and task groups may drop the message, and raise a new cancellation or a group of their tasks' errors.
+A task that is handling one of those is unwinding too.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import weakref
+from collections.abc import Iterator
+from types import AsyncGeneratorType, CoroutineType
 from typing import Any, Final
 
 from coord._core.subtasks import outermost, with_subtasks
@@ -32,9 +38,31 @@ def cancel(task: asyncio.Task[Any], reason: str) -> bool:
 
 
 def is_unwinding(task: asyncio.Task[Any]) -> bool:
-    """Return whether the exception of the latest `cancel` still exists. The task must have run since that call."""
+    """Return whether the task is still dealing with the latest `cancel`. It must have run since that call."""
     _free_delivered_message(task)
-    return _message_of(task) is not None
+    if _message_of(task) is not None:
+        return True
+
+    handled = (error for runner in with_subtasks(task) for error in _handled_by(runner))
+    return any(isinstance(error, asyncio.CancelledError | BaseExceptionGroup) for error in handled)
+
+
+def _handled_by(task: asyncio.Task[Any]) -> Iterator[BaseException]:
+    """Yield what `sys.exception` would return in each coroutine that a suspended task is waiting for."""
+    link: Any = task
+    seen: set[int] = set()  # an awaitable of the application's may refer to the task that waits for it
+    while link is not None and id(link) not in seen:
+        seen.add(id(link))
+        if isinstance(link, asyncio.Task):
+            link = link.get_coro()
+        elif isinstance(link, CoroutineType | AsyncGeneratorType):
+            # No attribute has that exception, but CPython lists it last, after the variables and what is awaited.
+            if isinstance(last := gc.get_referents(link)[-1], BaseException):
+                yield last
+            link = link.cr_await if isinstance(link, CoroutineType) else link.ag_await
+        else:  # ``await`` wraps a task or a generator in an iterator
+            wrapped = gc.get_referents(link)
+            link = next((inner for inner in wrapped if isinstance(inner, asyncio.Task | AsyncGeneratorType)), None)
 
 
 def _message_of(task: asyncio.Task[Any]) -> _Message | None:

@@ -8,6 +8,7 @@ import gc
 from contextlib import AsyncExitStack, suppress
 from itertools import product
 
+import anyio
 import pytest
 
 from coord._core.subtasks import async_call_in_subtask
@@ -66,14 +67,32 @@ async def failing_rollback(client, held):
         raise ConnectionError("the rollback has failed")
 
 
+async def gathering_errors(client, held):
+    await asyncio.gather(failing_rollback(client, held), return_exceptions=True)
+
+
+async def gathering_a_task_that_returns(client, held):
+    async def consume():
+        with suppress(asyncio.CancelledError):
+            await waiting(client, held)
+
+    await asyncio.gather(consume())
+
+
+async def failing_in_an_anyio_group(client, held):
+    async with anyio.create_task_group() as group:
+        group.start_soon(failing_rollback, client, held)
+
+
 STEPS = [waiting, busy, waiting_for_a_task, writing, checking, failing_rollback]
+STEPS += [gathering_errors, gathering_a_task_that_returns, failing_in_an_anyio_group]  # these raise a new exception
 PLACES = ["block", "subtask", "nested locks"]
 
 
 async def run_under_a_lock(place, work):
     """Run `work(client, held)`, and expect an error. The code after the block must be left alone."""
     client = Sandbox().client()
-    with pytest.raises((LockLost, ConnectionError)):  # noqa: PT012
+    with pytest.raises((LockLost, ConnectionError, ExceptionGroup)):  # noqa: PT012
         async with AsyncExitStack() as stack:
             if place == "nested locks":
                 await stack.enter_async_context(AsyncLock(client, "outer"))
@@ -114,6 +133,35 @@ async def test_a_cleanup_is_not_interrupted(step, place):
 
     await run_under_a_lock(place, work)
     assert cleaned
+
+
+@pytest.mark.parametrize("place", ["task", "generator"])
+async def test_a_cleanup_in_what_the_block_awaits_is_not_interrupted(place):
+    cleaned = []
+
+    async def steps(client, held):
+        try:
+            yield await gathering_a_task_that_returns(client, held)
+        finally:
+            await asyncio.sleep(20 * CHECK)
+            cleaned.append(True)
+
+    async def work(client, held):
+        step = anext(steps(client, held))
+        await (asyncio.ensure_future(step) if place == "task" else step)
+
+    await run_under_a_lock("block", work)
+    assert cleaned
+
+
+async def test_an_earlier_exception_in_a_variable_is_no_cleanup():
+    async def work(client, held):
+        _earlier = asyncio.CancelledError()
+        with suppress(asyncio.CancelledError):
+            await waiting(client, held)
+        await forever()
+
+    await run_under_a_lock("block", work)
 
 
 @pytest.mark.parametrize("place", PLACES)
