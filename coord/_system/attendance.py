@@ -32,6 +32,10 @@ def _terminals() -> list[int | str]:
     terminals: list[int | str] = [stream for stream in (0, 1, 2) if os.isatty(stream)]
     with suppress(psutil.Error, OSError):  # there is no /proc
         terminals += filter(None, [psutil.Process().terminal()])
+
+    # Jupyter detaches a kernel from the terminal in which a person has started the notebook's server.
+    with suppress(psutil.Error, OSError, KeyError, ValueError):
+        terminals += filter(None, [psutil.Process(int(os.environ["JPY_PARENT_PID"])).terminal()])
     return terminals
 
 
