@@ -25,6 +25,8 @@ class _Message(str):
     cancellations = 0
 
 
+_AWAITED: Final = (asyncio.Task, CoroutineType, AsyncGeneratorType)
+
 _messages: Final = weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.ref[_Message]]()
 
 
@@ -43,8 +45,12 @@ def is_unwinding(task: asyncio.Task[Any]) -> bool:
     if _message_of(task) is not None:
         return True
 
-    handled = (error for runner in with_subtasks(task) for error in _handled_by(runner))
-    return any(isinstance(error, asyncio.CancelledError | BaseExceptionGroup) for error in handled)
+    return any(isinstance(error, asyncio.CancelledError | BaseExceptionGroup) for error in errors_in_hand(task))
+
+
+def errors_in_hand(task: asyncio.Task[Any]) -> list[BaseException]:
+    """Return the exceptions that a suspended task and its subtasks are handling, as in a ``finally`` clause."""
+    return [error for runner in with_subtasks(task) for error in _handled_by(runner)]
 
 
 def _handled_by(task: asyncio.Task[Any]) -> Iterator[BaseException]:
@@ -60,9 +66,9 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[BaseException]:
             if isinstance(last := gc.get_referents(link)[-1], BaseException):
                 yield last
             link = link.cr_await if isinstance(link, CoroutineType) else link.ag_await
-        else:  # ``await`` wraps a task or a generator in an iterator
+        else:  # ``await`` wraps a task, a coroutine or a generator in an iterator
             wrapped = gc.get_referents(link)
-            link = next((inner for inner in wrapped if isinstance(inner, asyncio.Task | AsyncGeneratorType)), None)
+            link = next((inner for inner in wrapped if isinstance(inner, _AWAITED)), None)
 
 
 def _message_of(task: asyncio.Task[Any]) -> _Message | None:

@@ -5,15 +5,14 @@ A notice is a cancellation, or an error that the block's own call of its guard h
 1. Only one notice is under way at a time, because a second one would interrupt the cleanup.
 2. Once the block has discarded a notice, it is cancelled again. It may have swallowed the notice, or caught an error
    that a failing cleanup has raised in its place.
-3. A block that stores the exception cannot be told from one that is cleaning up. It is cancelled as soon as it runs
-   into the loss a second time outside of a cleanup, and otherwise after `RECANCEL_SECONDS`.
+3. A block that has stored a cancellation, or the error that replaced it, cannot be told from one whose tasks are
+   cleaning up. So no notice counts for longer than `RECANCEL_SECONDS`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-import sys
 import weakref
 from typing import Any, Final
 
@@ -49,9 +48,6 @@ class LossNotice:
         if self._error is None:
             self._error = weakref.ref(error)
             self._overdue_at = self._loop.time() + RECANCEL_SECONDS
-        elif sys.exception() is None:
-            self._overdue_at = -math.inf
-            self._loop.call_soon(call_weakly, weakref.ref(self), LossNotice._notify)
 
     def insist(self) -> None:
         """Make sure that a notice is under way, from now until the block ends."""
@@ -65,7 +61,7 @@ class LossNotice:
 
     def _notify(self) -> None:
         """Cancel the block, unless a notice is under way."""
-        if not self.is_due or self._is_under_way():
+        if self._is_under_way():
             return
 
         self._overdue_at = self._loop.time() + RECANCEL_SECONDS
@@ -76,6 +72,6 @@ class LossNotice:
     def _is_under_way(self) -> bool:
         if self._loop.time() >= self._overdue_at:
             return False
-        if self._error is not None and self._error() is not None:
+        if self._error is not None and self._error() is not None and cancellation.errors_in_hand(self._task):
             return True
         return self.has_cancelled and cancellation.is_unwinding(self._task)

@@ -165,7 +165,7 @@ async def test_an_earlier_exception_in_a_variable_is_no_cleanup():
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_a_loop_that_stores_its_errors_is_cancelled_after_its_second_write(place):
+async def test_a_loop_that_stores_its_errors_is_cancelled_before_its_next_round(place):
     errors = []
 
     async def work(client, held):
@@ -177,18 +177,17 @@ async def test_a_loop_that_stores_its_errors_is_cancelled_after_its_second_write
             await asyncio.sleep(5 * CHECK)
 
     await run_under_a_lock(place, work)
-    assert len(errors) == 2
+    assert len(errors) == 1
 
 
-@pytest.mark.parametrize("step", [writing, failing_rollback])
-async def test_a_block_that_stores_its_notice_is_cancelled_in_the_end(step, monkeypatch):
+async def test_a_block_that_stores_the_error_of_its_rollback_is_cancelled_in_the_end(monkeypatch):
     monkeypatch.setattr(loss_notice, "RECANCEL_SECONDS", 5 * CHECK)
     errors = []
 
     async def work(client, held):
         try:
-            await step(client, held)
-        except (LockLost, ConnectionError) as error:
+            await failing_rollback(client, held)
+        except ConnectionError as error:
             errors.append(error)
         await forever()
 
