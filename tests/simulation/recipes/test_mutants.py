@@ -6,7 +6,17 @@ A mutant is a known bug that is patched into a recipe, together with a scenario 
 import pytest
 
 from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants import admission, barriers, election, limits, lock, pins, queue, queue_outcomes
+from tests.simulation.recipes.mutants import (
+    admission,
+    barriers,
+    election,
+    limits,
+    lock,
+    pins,
+    queue,
+    queue_outcomes,
+    services,
+)
 
 pytestmark = pytest.mark.parametrize(
     "mutant",
@@ -19,6 +29,7 @@ pytestmark = pytest.mark.parametrize(
         *barriers.MUTANTS,
         *admission.MUTANTS,
         *pins.MUTANTS,
+        *services.MUTANTS,
     ],
     ids=lambda mutant: mutant.name,
 )
