@@ -1,7 +1,11 @@
-"""The open `serving()` objects of this process, which the readiness probes of the integrations consult."""
+"""The open `serving()` objects of this process, which the readiness probes of the integrations consult.
+
+Also the servers for tests, on which `serving()` takes its shards without waiting for a port.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 from coord._core.retained import Retained
@@ -32,3 +36,11 @@ class Serving(Protocol):
 
 
 open_servings: Final = Retained[Serving]()
+
+test_servers: Final[set[str]] = set()
+"""The URLs of the servers that this process runs for tests: ``memory://`` and `coord.testing.FaultyServer`."""
+
+
+def is_test_server(endpoints: Iterable[str]) -> bool:
+    """Return whether a client's endpoints lead to one of the `test_servers`."""
+    return any(endpoint.replace("unix:", "unix://", 1) in test_servers for endpoint in endpoints)

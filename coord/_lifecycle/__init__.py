@@ -42,6 +42,8 @@ save its progress, and keep the locks that it has taken. A thread cannot be kill
    as they are owned.
 5. Wait without a limit. An exit skips this for workers, because their jobs are delivered again.
 
+At exit, partitioners then get their grace period for `on_release`.
+
 Only then does the caller, `Client.close` or `coord.shutdown`, revoke the leases. If one of the steps is interrupted,
 as by a second Ctrl-C, it revokes nothing while work is running. `close` also stops all other tasks in step 1, but waits
 for them only in step 2. At exit, they keep running meanwhile.

@@ -19,12 +19,14 @@ class StopRule(NamedTuple):
         finish: For how many seconds its function may go on after a stop.
         is_worker: Whether its jobs are delivered again, so that the exit need not wait for it without a limit.
         helpers: Further threads or asyncio tasks that it waits for, and that therefore must not wait for it.
+        handover: For how many seconds the exit lets it save its shards, before the leases are revoked.
     """
 
     outlasts_close: bool = True
     finish: float = 0.0
     is_worker: bool = False
     helpers: Collection[object] = ()
+    handover: float = 0.0
 
 
 LEADER: Final = StopRule()

@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
 from coord import Client, connect
+from coord._core.servings import test_servers
 from coord._system.local_sockets import temporary_directory
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, Refused, Status
@@ -80,6 +81,7 @@ class FaultyServer:
         self._server.start()
         self._proxy = Proxy(f"{self._directory}/s", f"{self._directory}/behind")
         self._proxy.start()
+        test_servers.add(self.url)
         return self
 
     def close(self) -> None:
@@ -89,6 +91,7 @@ class FaultyServer:
         if self._proxy is not None:  # closed first, because the server would otherwise wait for connected clients
             self._proxy.stop()
         self._server.stop()
+        test_servers.discard(self.url)
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def __enter__(self) -> Self:

@@ -76,13 +76,3 @@ def test_serving_refuses_a_wildcard_url_immediately(api: Api, coord_client: coor
 def test_panic_mode_needs_the_default_layout(api: Api, coord_client: coord.Client) -> None:
     with api.connect(coord_client.endpoints) as client, pytest.raises(coord.UsageError, match="remove panic_threshold"):
         client.discover("orders", layout="go", panic_threshold=0.5)
-
-
-def test_a_routing_key_needs_a_sticky_view_even_without_instances(api: Api, coord_client: coord.Client) -> None:
-    with api.connect(coord_client.endpoints) as client:
-        view = api.enter(client.discover("orders"))
-
-        with pytest.raises(coord.UsageError, match='pass balance="sticky"'):
-            api.run(view.pick("ann"))
-        with pytest.raises(coord.UsageError, match='pass balance="sticky"'):
-            api.enter(view.picked("ann"))

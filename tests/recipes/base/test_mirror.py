@@ -20,8 +20,8 @@ from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ClusterReset, Unavailable
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.views.members import ChangeKind
-from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.instance import Instance, new_instance
+from coord.recipes.registry.mirror import InstanceChange, InstanceMirror
 from coord.recipes.registry.panic_mode import PanicMode
 from tests.support.direct_backend import DirectBackend, Sandbox
 

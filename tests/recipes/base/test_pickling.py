@@ -80,6 +80,7 @@ async def public_objects(source: Any, client: Any, function: Callable[..., Any])
         yield "a guard's event", job.lost
         yield "a guard's transaction", job.txn()
         yield "a semaphore with fail_open", source.semaphore("lenient", 1, fail_open=1)
+        yield "a registration's event", recipes["register"].out_of_rotation
         yield "a read lock", recipes["rwlock"].read()
         yield "a write lock", recipes["rwlock"].write()
         yield "a snapshot", recipes["cache"].snapshot

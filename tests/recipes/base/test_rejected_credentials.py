@@ -15,7 +15,7 @@ import coord
 from coord._core.coroutines import run_blocking
 from coord._core.error_groups import RENEWABLE
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied
-from coord.recipes.registry.discover import InstanceMirror
+from coord.recipes.registry.mirror import InstanceMirror
 from tests.support.refusals import Refusals
 from tests.support.waiting import PATIENCE, in_thread, until
 

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from coord.recipes._base.views.members import ChangeKind
 from coord.recipes._base.views.snapshot import RangeSnapshot
-from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.instance import parse_instance
+from coord.recipes.registry.mirror import InstanceChange, InstanceMirror
 from tests.recipes.base.instance_events import event, item
 from tests.support.direct_backend import Sandbox
 

@@ -26,7 +26,8 @@ from coord.errors import CallTimeout, ClosedError, LockLost, ShardLost, UsageErr
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.membership.partitioner import Partitioner, Shard
 from coord.recipes.membership import partitioner
-from coord.recipes.membership.partitioner import AsyncPartitioner, AsyncShard, ShardChange, assign_shards
+from coord.recipes.membership.partitioner import AsyncPartitioner, AsyncShard, ShardChange
+from coord.recipes.membership.shards import assign_shards
 from tests.recipes.clients import Client
 from tests.support.direct_backend import Sandbox
 from tests.support.waiting import until

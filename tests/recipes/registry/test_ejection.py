@@ -8,7 +8,7 @@ failed call, `ejected(instances, now)` returns those to skip, and `next_end(now)
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.recipes.registry.balance import Ejections
+from coord.recipes.registry.ejections import Ejections
 
 INSTANCES = [b"a", b"b", b"c", b"d"]
 

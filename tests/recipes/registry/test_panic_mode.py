@@ -14,8 +14,8 @@ import pytest
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import UsageError
-from coord.recipes.registry.discover import InstanceMirror
 from coord.recipes.registry.instance import LEAVING, Instance, new_instance
+from coord.recipes.registry.mirror import InstanceMirror
 from coord.recipes.registry.panic_mode import PanicMode
 from tests.recipes.clients import client_of
 from tests.recipes.registry.helpers import registered
