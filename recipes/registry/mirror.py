@@ -1,8 +1,8 @@
 """The instances of a service, kept current by the read and the watch in `recipes/_base/views/mirror.py`.
 
 The range of a service also holds its *drains*, records that take instances out of load balancing. An instance whose key
-is gone can stay in use in two ways: it is *kept* for its TTL after the store has lost its data, or *retained* by panic
-mode if most instances have vanished together.
+is gone can stay in use in two ways: it is *kept* for its TTL after an outage or a loss of the store's data, or
+*retained* by panic mode if most instances have vanished together.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ class InstanceChange:
 class InstanceMirror(MemberMirror[Instance, InstanceChange]):
     """The instances of a service, excluding those that are LEAVING or lack one of the `tags`.
 
-    If the store loses its data, each missing instance is kept for its TTL, within which it registers again.
+    If the store loses its data, each missing instance is kept for its TTL, within which it registers again. So is
+    one that expires around the end of an outage: a frozen etcd expires the leases as soon as it continues.
 
     Attributes:
         drains: The drains, by key.
@@ -66,7 +67,7 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         self._panic_mode = panic_mode or PanicMode(0)
         self.drains: dict[bytes, Drain] = {}
         self._addresses = AddressIndex()
-        self._kept_until: dict[bytes, float] = {}  # the instances that the store has lost
+        self._kept_until: dict[bytes, float] = {}
         self.from_file = False
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[InstanceChange]:
@@ -94,8 +95,19 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
                 kept_until[key] = now + instance._ttl
         self._kept_until = kept_until
 
-        # Revisions of the lost history must not outrank a new registration of the same address.
-        return {key: replace(missing[key], revision=0) for key in kept_until}
+        return {key: _as_kept(missing[key]) for key in kept_until}
+
+    def _keep_deleted(self, key: bytes) -> Instance | None:
+        """Return the instance of a deleted key, if a recent outage may have kept it from renewing its lease."""
+        instance = self._addresses.instances.get(key)  # not if it has deregistered, which other layouts do not show
+        if instance is None or instance.superseded or self._layout != "coord":
+            return None
+
+        until = self._backend.outage_ended_at + instance._ttl
+        if until <= self._backend.now():
+            return None
+        self._kept_until[key] = until
+        return _as_kept(instance)
 
     async def _step(self, deadline: float | None) -> list[InstanceChange]:
         """Wait for the next changes. Also drop each kept instance once its time to register again is over."""
@@ -127,8 +139,8 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
             is_put = event.kind is EventKind.PUT
             drain = self._parse_drain(event.item)
             if drain is None:
-                stored[key] = self._load(event.item) if is_put else None
                 self._kept_until.pop(key, None)
+                stored[key] = self._load(event.item) if is_put else self._keep_deleted(key)
                 continue
 
             drains_changed = True
@@ -204,3 +216,8 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
 
     def _changes(self, changed: Pairs[Instance], revision: int) -> list[InstanceChange]:
         return member_changes(changed, InstanceChange, revision)
+
+
+def _as_kept(instance: Instance) -> Instance:
+    """Its shards have ended with its lease, and it must not outrank a new registration of the same address."""
+    return replace(instance, revision=0, shards=())

@@ -7,6 +7,8 @@ delivers the pending events, and then returns the IDs that ten picks yield.
 
 from typing import Any
 
+import pytest
+
 from coord.errors import NoInstances
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.registry.discover import View
@@ -138,3 +140,29 @@ def test_nothing_is_kept_of_an_address_without_instances() -> None:
     index.update({instance.key: None})
 
     assert vars(index) == vars(AddressIndex())
+
+
+@pytest.mark.parametrize(
+    ("outage", "last_state", "is_kept"), [(True, "up", True), (False, "up", False), (True, LEAVING, False)]
+)
+def test_an_instance_that_expires_after_an_outage_has_its_ttl_to_return(
+    monkeypatch: pytest.MonkeyPatch, outage: bool, last_state: str, is_kept: bool
+) -> None:
+    """A frozen etcd expires the leases when it continues. The shards of such an instance are gone all the same."""
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.clients.append(client)
+    store(sandbox, "a", "a:1", shards=(0,), _shard_count=1)
+
+    with View(client, "s") as view:
+        ended_at = client.now() - (0 if outage else 10)
+        monkeypatch.setattr(Client, "outage_ended_at", ended_at)
+        store(sandbox, "a", "a:1", shards=(0,), _shard_count=1, state=last_state)
+        sandbox.server.txn(Txn(then=(Delete(b"coord/services/s/a"),)))
+
+        assert picked_ids(view) == ({"a"} if is_kept else set())
+        with pytest.raises(NoInstances):
+            view.pick(shard="acme", timeout=0)
+        for _ in range(10):  # each takes a second
+            catch_up(view)
+        assert picked_ids(view) == set()
