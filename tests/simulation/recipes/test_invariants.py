@@ -67,6 +67,7 @@ SAMPLED: dict[str, tuple[Build, int, int, int]] = {
     "queue_outcomes": (queue_outcomes.build, 100, 600, 0),
     "rate_limit": (rate_limit.build, 300, 1500, 100),
     "registry": (registry.build, 500, 1300, 0),
+    "registry_outages": (registry.outages, 100, 200, 0),
     "rlock": (rlock.build, 500, 750, 25),
     "rwlock": (rwlock.build, 500, 1000, 50),
     "semaphore": (semaphore.build, 500, 1000, 25),

@@ -11,7 +11,7 @@ from tests.simulation.recipes.scenarios import partitioner, registry
 MUTANTS = Mutants()
 
 
-@MUTANTS.enter("early revocation", "a lost lease is revoked before its keys have moved", "vanished, ", registry.build)
+@MUTANTS.enter("early revocation", "a lost lease is revoked before its keys have moved", "vanished, ", registry.outages)
 def early_revocation(stack: contextlib.ExitStack) -> None:
     swap(stack, Session, "_revocation_waits", False)
 

@@ -73,6 +73,7 @@ SCENARIOS: Final = (
     "semaphore",
     "semaphore.long_queue",
     "registry",
+    "registry.outages",
     "membership",
     "topic",
     "progress",
