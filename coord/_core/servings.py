@@ -26,7 +26,7 @@ class Serving(Protocol):
 
     @property
     def _refused(self) -> bool:
-        """Whether coord's server has refused the registration."""
+        """Whether coord's server has refused the registration, or its port or its check is a mistake."""
         ...
 
     @property

@@ -99,6 +99,6 @@ class LostServices:
         if not serving or serving[-1].clean or time.time() - serving[-1].time > REMEMBERED_SECONDS:
             return None
 
-        if remaining and not (drains and all(instance.drained for instance in await self._client.instances(service))):
+        if remaining and not (drains and all(instance.drained for instance in await self._client.registered(service))):
             return None
         return serving[-1]

@@ -40,7 +40,7 @@ async def read_summaries(account: Account) -> dict[str, ServiceSummary] | None:
     """Return the summary of each service that has an instance, by name, or None if they are still being read."""
 
     def read() -> dict[str, ServiceSummary]:
-        instances = account.blocking_client.instances(timeout=60)
+        instances = account.blocking_client.registered(timeout=60)
         summaries: dict[str, ServiceSummary] = {}
         # Unavailable instances come first.
         for instance in sorted(instances, key=lambda instance: instance.available):

@@ -12,12 +12,13 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from coord._core import fork
 from coord._core.logs import log_fields
 from coord._core.redaction import without_credentials
+from coord._core.validation import check_int
 from coord._system import listening
 from coord.errors import UsageError
 from coord.recipes._base.ephemeral import ID_PATTERN
@@ -29,13 +30,21 @@ logger = logging.getLogger("coord.registry")
 ANY_HOST: Final = ("", "0.0.0.0", "::")
 
 _DISCARD_PORT: Final = 9
+_MAX_PORT: Final = 65535
 
 
-def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
-    """Return the address at which this process serves, or None if it is not listening yet. It may be a wildcard.
+class Served(NamedTuple):
+    """The address at which this process serves, which may be a wildcard, and the sockets behind it."""
+
+    address: str
+    sockets: Sequence[listening.Listener]
+
+
+def find_server(given: str | None = None, port: int | None = None, *, event_loop: bool = False) -> Served | None:
+    """Return where this process serves, or None if it is not listening there.
 
     The address comes from `given`, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A missing
-    host or port is filled in from the socket.
+    host or port is filled in from the socket. The process must listen on `port`, or else on the port of that address.
 
     When the port is detected, blocking sockets are ignored if the server runs on an `event_loop`, which cannot serve
     them.
@@ -45,21 +54,21 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
     """
     given = _advertised(given)
     sockets = listening.listeners()
-    if not sockets:
-        return None
-    if "//" in given:
-        return given  # a URL
+    awaited = awaited_port(given, port)
+    on_port = [one for one in sockets if one.address and awaited in (None, one.address[1])]
 
-    host, port = _host_and_port(given)
-    if port is not None and host not in ANY_HOST:
-        return _join(host, port)  # it may belong to a NAT or a proxy
+    is_url = "//" in given
+    host, advertised_port = ("", None) if is_url else _host_and_port(given)
+    if is_url or (advertised_port is not None and host not in ANY_HOST):
+        # A process that listens only on Unix sockets is behind a proxy, and has no port to wait for.
+        has_only_unix_sockets = _listen_port(port) is None and not any(one.address for one in sockets)
+        found = sockets if has_only_unix_sockets else on_port
+        return Served(given if is_url else _join(host, advertised_port), found) if found else None
 
-    # Find the sockets that can supply the missing host or port.
-    if port is None and event_loop:
-        sockets = [listener for listener in sockets if not listener.blocking]
-    addresses = [listener.address for listener in sockets if listener.address]
-    if port is not None:
-        addresses = [(name, number) for name, number in addresses if number == port]
+    # These sockets can supply the missing host or port.
+    if awaited is None and event_loop:
+        on_port = [listener for listener in on_port if not listener.blocking]
+    addresses = [listener.address for listener in on_port if listener.address]
     if not addresses:
         return None
 
@@ -73,18 +82,54 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
     if host in ANY_HOST:
         hosts = [name for name, _ in addresses]
         host = min(hosts, key=lambda name: (_is_loopback(name), name))  # loopback only as the last resort
-    return _join(host, ports[0])
+    return Served(_join(host, advertised_port or ports[0]), on_port)
 
 
-def async_served_address(given: str | None = None) -> str | None:
-    """`served_address` for a server that runs on an event loop."""
-    return served_address(given, event_loop=True)
+def async_find_server(given: str | None = None, port: int | None = None) -> Served | None:
+    """`find_server` for a server that runs on an event loop."""
+    return find_server(given, port, event_loop=True)
+
+
+def awaited_port(given: str | None, port: int | None) -> int | None:
+    """Return the port that the process must listen on, or None if neither argument nor the environment names one."""
+    given = _advertised(given)
+    return _listen_port(port) or (_port_of_url(given) if "//" in given else _host_and_port(given)[1])
+
+
+def _port_of_url(url: str) -> int | None:
+    try:
+        return urlsplit(url).port
+    except ValueError:  # such as a list of hosts; a URL is registered as it is
+        return None
+
+
+def _listen_port(port: int | None) -> int | None:
+    """Return the port from the argument or the environment, or raise `UsageError` if it is invalid."""
+    if port is None and (text := os.environ.get("COORD_LISTEN_PORT", "").strip()):
+        return check_int(int(text) if text.isdecimal() else text, "COORD_LISTEN_PORT", minimum=1, maximum=_MAX_PORT)
+    return None if port is None else check_int(port, "port", minimum=1, maximum=_MAX_PORT)
+
+
+def wrong_port(service: str, given: str | None, port: int | None) -> UsageError | None:
+    """Return an error if the process has TCP ports, but the one that it must listen on is not among them."""
+    awaited, ports = awaited_port(given, port), _own_ports()
+    if awaited is None or not ports or awaited in ports:
+        return None
+    return UsageError(
+        f"{service!r} is not registered yet: this process does not listen on port {awaited}, but on"
+        f" {', '.join(map(str, ports))}. If clients connect through a proxy or a NAT, name the process's own port with"
+        " port= or COORD_LISTEN_PORT"
+    )
+
+
+def _own_ports() -> list[int]:
+    return sorted({listener.address[1] for listener in listening.listeners() if listener.address})
 
 
 def reachable_address(service: str, served: str, given: str | None, endpoints: Sequence[str]) -> str:
-    """Replace a wildcard in the result of `served_address`, and warn if other hosts cannot reach the result.
+    """Replace a wildcard in the result of `find_server`, and warn if other hosts cannot reach the result.
 
-    `given` is the argument that `served_address` had. This may resolve the names in `endpoints`, which are the
+    `given` is the argument that `find_server` had. This may resolve the names in `endpoints`, which are the
     addresses of the registry.
     """
     given = _advertised(given)
@@ -112,33 +157,29 @@ def reachable_address(service: str, served: str, given: str | None, endpoints: S
     return address
 
 
-def detects_port(given: str | None) -> bool:
-    """Return whether `served_address` takes the port from the listening socket."""
-    given = _advertised(given)
-    if "//" in given:
-        return False  # a URL
-    _, port = _host_and_port(given)
-    return port is None
+def detects_port(given: str | None, port: int | None) -> bool:
+    """Return whether `find_server` takes the port from the listening socket."""
+    return "//" not in _advertised(given) and awaited_port(given, port) is None
 
 
 def warn_not_listening(service: str, given: str | None) -> None:
-    """Log why `served_address` has returned None."""
-    addresses = [listener.address for listener in listening.listeners() if listener.address]
-    ports = sorted({port for _, port in addresses})
+    """Log why `find_server` has returned None."""
     logger.warning(
         "%r is not registered yet: its server is not listening on %s (TCP ports of this process: %s). If clients"
         " connect through a proxy, give its address as 'HOST:PORT'",
         service,
         without_credentials(_advertised(given)) or "a port",
-        ", ".join(map(str, ports)) or "none",
+        ", ".join(map(str, _own_ports())) or "none",
         extra=log_fields(event="not_listening", name=service),
     )
 
 
-def check_advertised(given: str | None) -> None:
+def check_advertised(given: str | None, own_port: int | None) -> None:
     """Raise `UsageError` if the address in the argument or in the environment cannot be registered."""
+    _listen_port(own_port)
     try:
-        detects_port(given)  # only to parse the address
+        if "//" not in _advertised(given):
+            _host_and_port(_advertised(given))  # only to parse the address
     except (TypeError, ValueError, AttributeError) as error:
         raise UsageError(f"the address {_advertised(given)!r} is not HOST, HOST:PORT, :PORT or a URL") from error
 
@@ -206,9 +247,10 @@ def id_of_address(address: str, layout: Layout) -> str:
     without_login = re.sub(r"(?<=://)[^/?#]*@", "", address, count=1)
     name = re.sub(r"[^A-Za-z0-9._~-]", "-", f"{without_login}-{socket.gethostname()}")
     pattern = FOREIGN_LAYOUTS[layout].id if layout in FOREIGN_LAYOUTS else ID_PATTERN
-    has_credentials = without_credentials(address) != address  # an ID is shown where the address is redacted
+    has_path = "/" in without_login.split("://", 1)[-1].rstrip("/")  # it may contain a token
+    has_secrets = has_path or without_credentials(address) != address  # an ID is shown where the address is redacted
     is_too_long = layout == "skydns" and len(name) > MAX_DNS_LABEL
-    if has_credentials or is_too_long or not re.fullmatch(pattern, name):
+    if has_secrets or is_too_long or not re.fullmatch(pattern, name):
         digest = hashlib.sha256(name.encode()).digest()
         return str(int.from_bytes(digest[:7]))  # every layout accepts digits
     return name

@@ -7,8 +7,10 @@ is gone can stay in use in two ways: it is *kept* for its TTL after an outage or
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import Any
 
 from coord._backend.backend import Backend
@@ -21,7 +23,7 @@ from coord.recipes.registry.addresses import AddressIndex
 from coord.recipes.registry.drain import Drain, parse_drain
 from coord.recipes.registry.instance import LEAVING, Instance, from_json, parse_instance, service_prefix
 from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.panic_mode import PanicMode
+from coord.recipes.registry.panic_mode import PANIC_SECONDS, PanicMode
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +70,8 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         self.drains: dict[bytes, Drain] = {}
         self._addresses = AddressIndex()
         self._kept_until: dict[bytes, float] = {}
+        self._expired: dict[tuple[str, str], tuple[Instance, float]] = {}  # by service and address; oldest first
+        self._available: tuple[object, tuple[Instance, ...]] = (None, ())
         self.from_file = False
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[InstanceChange]:
@@ -185,6 +189,27 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         self.from_file = True
 
     @property
+    def available(self) -> tuple[Instance, ...]:
+        """The `members` that take requests. The same object is returned until the members change."""
+        members = self.members
+        found_in, available = self._available
+        if found_in is not members:
+            available = tuple(instance for instance in members if instance.available)
+            self._available = (members, available)  # one tuple, so that other threads see both or neither
+        return available
+
+    def held_addresses(self) -> dict[tuple[str, str], float]:
+        """Return the services and addresses that have not been given up, each with the seconds for which that holds.
+
+        A caller that has nothing else may still try those. Any other address may belong to another application by now.
+        """
+        now = self._backend.now()
+        with self._lock:
+            expired = [(self._apply_drains(instance), until - now) for instance, until in self._expired.values()]
+        known = [*expired, *((instance, math.inf) for instance in self.members)]
+        return {(one.service, one.address): left for one, left in known if left > 0 and not one.drained}
+
+    @property
     def retained(self) -> Mapping[bytes, Instance]:
         """The instances that panic mode keeps in use, by key."""
         with self._lock:
@@ -213,6 +238,20 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         vanished = [instance for instance in removed if not stored[instance.key]]
         stored_keys = [key for key, instance in stored.items() if instance is not None]
         self._panic_mode.on_change(vanished, stored_keys, len(self._values), self._backend.now())
+        self._record_expired(vanished, stored.values())
+
+    def _record_expired(self, vanished: Iterable[Instance], stored: Iterable[Instance | None]) -> None:
+        """Remember the vanished instances for as long as panic mode would, or until their address is used again."""
+        now = self._backend.now()
+        for instance in stored:
+            if instance is not None:
+                self._expired.pop((instance.service, instance.address), None)
+        for instance in vanished:
+            if not instance.superseded:
+                self._expired[instance.service, instance.address] = (instance, now + PANIC_SECONDS)
+
+        for place, _ in list(takewhile(lambda entry: entry[1][1] <= now, self._expired.items())):
+            del self._expired[place]
 
     def _changes(self, changed: Pairs[Instance], revision: int) -> list[InstanceChange]:
         return member_changes(changed, InstanceChange, revision)

@@ -127,9 +127,9 @@ def test_the_log_of_a_health_check(
 def test_the_default_ids_of_serving_differ_and_have_no_password(client: coord.Client, name: str) -> None:
     urls = [address for address in ADDRESSES if "//" in address]
 
-    with socket.create_server(("127.0.0.1", 0)), ExitStack() as stack:
+    with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as stack:
         for url in urls:
-            stack.enter_context(client.serving(name, url, drain=0))
+            stack.enter_context(client.serving(name, url, port=server.getsockname()[1], drain=0))
         until(lambda: len(client.instances(name)) == len(urls), "each address has its own ID")
 
         assert SECRET not in repr([instance.id for instance in client.instances(name)])

@@ -127,7 +127,7 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
 
 
-def test_an_instance_that_hangs_is_ejected_while_none_is_registered(coord_client):
+def test_an_instance_that_hangs_is_ejected_while_none_is_available(coord_client):
     end = threading.Event()
     with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
         stack.callback(end.set)
@@ -136,7 +136,7 @@ def test_an_instance_that_hangs_is_ejected_while_none_is_registered(coord_client
         orders.get_state()  # the channel learns both addresses
 
         for registration in registrations:
-            registration.close()
+            registration.update(weight=0)
         until(lambda: not orders._view.instances, "the channel sees no instance")
 
         check = orders.unary_unary(CHECK)
@@ -402,6 +402,28 @@ def test_only_the_listed_methods_are_retried(coord_client: coord.Client, idempot
                     orders.unary_unary(method)(method.encode())
 
     assert [method for method in methods if attempts.count(method) > 1] == retried
+
+
+@pytest.mark.parametrize("ending", ["deregistered", "expired"])
+def test_an_address_that_was_given_up_gets_no_calls(coord_client: coord.Client, ending: str) -> None:
+    """The server keeps running, like another application that has taken the port."""
+    with serving() as address, channel("orders", tags={"v": "1"}) as orders:
+        coord_client.register("orders", "127.0.0.1:1", metadata={"v": "2"}).open()
+        coord_client.put("coord/services/orders/a", json.dumps({"address": address, "metadata": {"v": "1"}}))
+        check = orders.unary_unary(CHECK)
+        assert check(b"", wait_for_ready=True, timeout=30) == SERVING
+
+        if ending == "deregistered":
+            coord_client.put("coord/services/orders/a", json.dumps({"address": address, "state": "leaving"}))
+        coord_client.delete("coord/services/orders/a")
+        until(lambda: not orders._view.instances, "the channel sees no instance")
+
+        if ending == "expired":
+            assert check(b"", timeout=30) == SERVING
+            expired = orders._view._mirror._expired
+            expired.update({place: (instance, end - 60) for place, (instance, end) in expired.items()})
+        with pytest.raises(coord.NoInstances):
+            check(b"")
 
 
 def test_without_any_instance(coord_client: coord.Client) -> None:

@@ -67,7 +67,7 @@ def test_the_status_of_another_object_means_nothing():
 
 async def test_an_instance_is_unhealthy_while_its_event_loop_is_blocked(coord_client):
     def is_available():
-        return coord_client.instances("orders")[0].available
+        return coord_client.registered("orders")[0].available
 
     async def check():
         return True

@@ -128,7 +128,8 @@ def deployment(
     monkeypatch.setattr(_readiness, "WAIT_SECONDS", PATIENCE)
     with ExitStack() as stack:
         stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
-        stack.enter_context(socket.create_server(("127.0.0.1", 0)))  # `serving` waits for a listening socket
+        _, port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()
+        monkeypatch.setenv("COORD_LISTEN_PORT", str(port))  # `serving` waits for it
         server = stack.enter_context(FaultyServer(bcrypt_cost=4))
 
         auth = server.direct.auth
@@ -160,6 +161,9 @@ def a_test_client_that_never_listens(deployment: Deployment) -> None:
     """An address without a host is registered once the process listens on its port, which never happens here. The
     worker is ready all the same.
     """
+    deployment.monkeypatch.delenv("COORD_LISTEN_PORT")
+    deployment.monkeypatch.setattr("coord.recipes.registry.serving.STARTUP_SECONDS", 3600)
+    deployment.monkeypatch.setattr("coord.recipes._blocking.registry.serving.STARTUP_SECONDS", 3600)
     assert deployment.start(address=":1").status() == 200
     assert not deployment.registered()
 
@@ -274,6 +278,7 @@ def a_password_that_stays_wrong(deployment: Deployment) -> None:
 
 def a_forbidden_namespace(deployment: Deployment) -> None:
     deployment.shorten_first_probe()
+    deployment.monkeypatch.delenv("COORD_LISTEN_PORT")
     deployment.assert_refused(deployment.start(address=":1", namespace="other/"))
 
 
@@ -420,3 +425,11 @@ def test_ready(deployment: Deployment, situation: Callable[[Deployment], None]) 
     Flask.
     """
     situation(deployment)
+
+
+@pytest.mark.parametrize("deployment", ["fastapi"], indirect=True)
+def test_a_worker_on_another_port_is_not_ready_even_before_that_is_reported(deployment: Deployment) -> None:
+    deployment.monkeypatch.delenv("COORD_LISTEN_PORT")
+    deployment.monkeypatch.setattr("coord.recipes.registry.serving.is_test_server", lambda _: False)
+    deployment.monkeypatch.setattr(_readiness, "WAIT_SECONDS", 0.5)
+    assert deployment.start().status() == 503

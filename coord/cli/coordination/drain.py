@@ -34,7 +34,7 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
     """
     client = options.connect()
     drain = client.drains(service).add(instance, reason=reason, duration=duration)
-    addresses = [registered.address for registered in client.instances(service) if drain.covers(registered)]
+    addresses = [registered.address for registered in client.registered(service) if drain.covers(registered)]
 
     if options.json:
         output.as_json({"drain": asdict(drain), "addresses": addresses})

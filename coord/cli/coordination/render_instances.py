@@ -5,9 +5,10 @@ Any etcd client can write a registration, so its address is checked here, before
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
@@ -28,21 +29,27 @@ _IP_AND_PORT: Final = re.compile(
 
 
 class TemplateInstances:
-    """Implements ``instances()`` and ``services()``, and warns about the instances that they skip or keep."""
+    """Implements ``instances()`` and ``services()``, and warns about the instances that they skip or keep.
+
+    Attributes:
+        valid_for: The seconds after which `update` must be called even without a change; None if there is no limit.
+    """
 
     def __init__(self) -> None:
         self._safe = _LastKnown(_is_safe, "has a space, a quote or another unsafe character")
         self._ip_only = _LastKnown(_is_ip_and_port, "is not IP:PORT")
+        self.valid_for: float | None = None
         self._has_started = False
         self._unsafe_since_startup: set[str] = set()
         self._warnings: set[str] = set()
         self._previous_warnings: set[str] = set()
 
-    def update(self, registered: Sequence[Instance]) -> None:
-        """Take over the current instances of all services."""
-        ordered = sorted(registered, key=lambda instance: instance.key)
-        self._safe.update(ordered)
-        self._ip_only.update(ordered)
+    def update(self, available: Sequence[Instance], held: Mapping[tuple[str, str], float]) -> None:
+        """Take over the current instances of all services. `held` is the result of `InstanceMirror.held_addresses`."""
+        ordered = sorted(available, key=lambda instance: instance.key)
+        self._safe.update(ordered, held)
+        self._ip_only.update(ordered, held)
+        self.valid_for = min((seconds for seconds in held.values() if seconds < math.inf), default=None)
 
         # A service that becomes unsafe later is already rendered as empty, so there is no working file to protect.
         unsafe = self._safe.skipped.keys() - self._safe.instances.keys()
@@ -87,8 +94,8 @@ class TemplateInstances:
 class _LastKnown:
     """The available instances whose addresses pass a check. A service that has none keeps its last known ones.
 
-    Even if all leases of a service have expired or all its checks fail, the instances may still respond. If they are
-    really gone, requests fail whether or not the files list them.
+    Even if all leases of a service have expired or all its checks fail, the instances may still respond. An address
+    that has been given up is dropped all the same, because another application may get it.
 
     Attributes:
         reason: What is wrong with an address that fails the check.
@@ -104,21 +111,17 @@ class _LastKnown:
         self.skipped: dict[str, list[Instance]] = {}
         self.missing: set[str] = set()
 
-    def update(self, registered: Sequence[Instance]) -> None:
+    def update(self, available: Sequence[Instance], held: Collection[tuple[str, str]]) -> None:
         accepted = defaultdict(list)
         skipped = defaultdict(list)
-        for instance in registered:
-            if not instance.available:
-                continue
+        for instance in available:
             if self._check(instance.address):
                 accepted[instance.service].append(instance)
             else:
                 skipped[instance.service].append(instance)
 
-        # A drain is deliberate, so it also applies to the last known instances.
-        drained = {(instance.service, instance.address) for instance in registered if instance.drained}
         for service, last in self.instances.items():
-            self.instances[service] = [instance for instance in last if (service, instance.address) not in drained]
+            self.instances[service] = [instance for instance in last if (service, instance.address) in held]
 
         self.missing = {service for service, last in self.instances.items() if last} - accepted.keys()
         self.instances |= accepted

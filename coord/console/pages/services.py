@@ -115,7 +115,7 @@ async def _target(page: PageRequest) -> str:
         return f"all instances of {clip(service)}"
 
     addresses = {drain.instance: drain.address for drain in await page.client.drains(service).list()}
-    addresses |= {instance.id: instance.address for instance in await page.client.instances(service)}
+    addresses |= {instance.id: instance.address for instance in await page.client.registered(service)}
     if known := addresses.get(selected):
         return f"instance {address(selected)} at {address(known)} of {clip(service)}"
     return f"instance {address(selected)} of {clip(service)}"

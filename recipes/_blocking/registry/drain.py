@@ -40,7 +40,7 @@ class Drains(Named):
         >>> import coord
         >>> with coord.connect("memory://") as client, client.register("orders", "10.0.0.7:8080"):
         ...     _ = client.drains("orders").add("10.0.0.7:8080", reason="kernel update", duration="1h")
-        ...     [instance.available for instance in client.instances("orders")]
+        ...     [instance.available for instance in client.registered("orders")]
         [False]
     """
 

@@ -126,7 +126,7 @@ async def health_check_and_view(client: Any, _other: coord.Client) -> Steps:
     healthy = False
     yield
 
-    await until(lambda: [instance.available for instance in view.instances] == [False])
+    await until(lambda: [instance.available for instance in view.registered] == [False])
     healthy = True
     await resolve(view.pick(timeout=PATIENCE))
 

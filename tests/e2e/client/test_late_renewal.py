@@ -50,7 +50,7 @@ def server(server_kind: str, authority: Authority) -> Iterator[ServerProcess]:
 
 
 @pytest.fixture
-def root(server: ServerProcess, authority: Authority) -> Iterator[coord.Client]:
+def root(server: ServerProcess, authority: Authority, monkeypatch: pytest.MonkeyPatch) -> Iterator[coord.Client]:
     """The administrator of the server, whose user "shop" has the password "old"."""
     tls = coord.Tls(ca=authority.ca)
     with coord.connect(server.endpoint, tls=tls, user="root", password="old", timeout=PATIENCE) as client:
@@ -60,7 +60,8 @@ def root(server: ServerProcess, authority: Authority) -> Iterator[coord.Client]:
             client.auth.grant_role(name, "root")
         client.auth.enable()
 
-        with socket.create_server(("127.0.0.1", 0)):  # `serving` waits for a listening socket
+        with socket.create_server(("127.0.0.1", 0)) as listening:  # `serving` waits for its port
+            monkeypatch.setenv("COORD_LISTEN_PORT", str(listening.getsockname()[1]))
             yield client
 
 

@@ -90,7 +90,7 @@ def test_changes_of_registrations_are_not_lost(
 
 
 def wait_for_weights(view: Any, weights: list[int]) -> None:
-    until(lambda: [instance.weight for instance in view.instances] == weights, f"the weights are {weights}")
+    until(lambda: [instance.weight for instance in view.registered] == weights, f"the weights are {weights}")
 
 
 def test_a_view_reconnects_while_users_change(

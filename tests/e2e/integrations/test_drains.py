@@ -32,6 +32,6 @@ def test_a_drained_service_is_removed_everywhere() -> None:
         client.drains("orders").add(reason="migration")
         assert not targets(client.instances())
         until(lambda: not rendered(), "render has removed the instance")
-        until(lambda: orders._view.instances[0].drained, "the channel has seen the drain")
+        until(lambda: orders._view.registered[0].drained, "the channel has seen the drain")
         with pytest.raises(NoInstances):
             orders.unary_unary("/shop.Orders/Find")(b"")

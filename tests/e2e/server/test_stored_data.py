@@ -283,7 +283,7 @@ def test_owners_keep_what_they_hold_until_their_lease_ends(client):
 
 
 def test_services_and_members(client):
-    a, b = client.instances("api")
+    a, b = client.registered("api")
     assert (a.id, a.address, a.metadata, a.weight, a.zone) == ("a", "http://127.0.0.1:8001", {"v": "1"}, 2, "z")
     assert (a.drained, b.drained) == (False, True)
 
@@ -296,7 +296,7 @@ def test_services_and_members(client):
 
     assert [drain.reason for drain in client.drains("api").list()] == ["maintenance"]
     assert client.drains("api").remove("b")
-    assert all(instance.available for instance in client.instances("api"))
+    assert all(instance.available for instance in client.registered("api"))
 
     with client.party("workers") as party:
         assert [(member.id, member.metadata) for member in party.members] == [("worker-1", {"role": "indexer"})]
@@ -308,7 +308,7 @@ def test_cache_files_are_used_without_a_server(stored):
         with client.config("app", defaults=DEFAULTS, cache_file=stored / "settings.json") as config:
             assert (config.current, config.stale) == (SETTINGS, True)
         with client.discover("api", cache_file=stored / "services.json") as view:
-            assert [(each.id, each.drained) for each in view.instances] == [("a", False), ("b", True)]
+            assert [(each.id, each.drained) for each in view.registered] == [("a", False), ("b", True)]
     unused.close()
 
 

@@ -61,7 +61,7 @@ class BusyApplication:
         self._checks += 1
         weight = 100 + self._checks
         self._registration.update(weight=weight)
-        until(lambda: [found.weight for found in self._view.instances] == [weight], "the view follows", PATIENCE)
+        until(lambda: [found.weight for found in self._view.registered] == [weight], "the view follows", PATIENCE)
 
     def _wait_for(self, part: str) -> None:
         until(lambda: part in self._has_run or self._client.failures, f"the {part} runs", PATIENCE)

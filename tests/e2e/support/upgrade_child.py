@@ -131,7 +131,7 @@ class Application:
 
         drains = self.client.drains("api")
         drains.add(self.other, reason="upgrade")
-        until(lambda: all(each.drained for each in self.instances.instances))
+        until(lambda: not any(each.available for each in self.instances.instances))
 
         member_id = f"{self.name}-{number}"
         with self.party.join(id=member_id, ttl=PATIENCE):

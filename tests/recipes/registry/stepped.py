@@ -18,7 +18,7 @@ def register(sandbox: Sandbox, address: str, **fields: Any) -> Registration:
 
 
 def addresses(view: Any) -> list[str]:
-    return [instance.address for instance in view.instances]
+    return [instance.address for instance in view.registered]
 
 
 def catch_up(view: Any) -> None:

@@ -28,7 +28,7 @@ class Service:
     def __init__(self, count: int, **settings: Any) -> None:
         self.now = 0.0
         chosen: dict[str, Any] = {"threshold": 0.5, "window": 15, "duration": 60, "minimum": 3} | settings
-        backend: Any = SimpleNamespace(now=lambda: self.now, cluster_reset_at=0)
+        backend: Any = SimpleNamespace(now=lambda: self.now, cluster_reset_at=0, outage_ended_at=-100)
         self.mirror = InstanceMirror(backend, "s", PanicMode(**chosen))
         self.revision = 1
         for number in range(count):

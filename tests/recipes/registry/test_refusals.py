@@ -27,9 +27,10 @@ ADDRESS = "127.0.0.1:1"
 
 
 @pytest.fixture
-def root() -> Iterator[coord.Client]:
+def root(monkeypatch: pytest.MonkeyPatch) -> Iterator[coord.Client]:
     """The administrator of a server whose user "shop" has the password "secret" and no permissions."""
-    listening = socket.create_server(("127.0.0.1", 0))  # `serving` waits for a listening socket
+    listening = socket.create_server(("127.0.0.1", 0))  # `serving` waits for its port
+    monkeypatch.setenv("COORD_LISTEN_PORT", str(listening.getsockname()[1]))
     with listening, FaultyServer(bcrypt_cost=4) as server:
         auth = server.direct.auth
         for name in ("root", "shop"):

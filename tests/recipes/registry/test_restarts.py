@@ -47,7 +47,7 @@ def test_the_newest_registration_decides_for_its_address() -> None:
         # A newer instance at the same address hides the old one, even while it is unhealthy.
         store(sandbox, "new", "a:1", state=UNHEALTHY)
         assert picked_ids(view) == picked_ids(tagged) == set()
-        assert [(instance.id, instance.available) for instance in view.instances] == [("old", False), ("new", False)]
+        assert [(instance.id, instance.available) for instance in view.registered] == [("old", False), ("new", False)]
 
         # An update does not make the old one newer.
         store(sandbox, "new", "a:1")
@@ -166,3 +166,29 @@ def test_an_instance_that_expires_after_an_outage_has_its_ttl_to_return(
         for _ in range(10):  # each takes a second
             catch_up(view)
         assert picked_ids(view) == set()
+
+
+def test_an_address_is_held_while_it_is_registered_and_for_a_minute_after_it_has_expired() -> None:
+    """gRPC channels and `coord render` fall back on these addresses. Only the first one is available."""
+    sandbox = Sandbox()
+    client = Client(sandbox, 1)
+    sandbox.clients.append(client)
+    for name in ("up", "sick", "expired", "left", "drained", "restarted"):
+        store(sandbox, name, f"{name}:1")
+
+    with View(client, "s") as view:
+        store(sandbox, "sick", "sick:1", state=UNHEALTHY)
+        store(sandbox, "left", "left:1", state=LEAVING)
+        for name in (b"expired", b"left", b"drained", b"restarted"):
+            sandbox.server.txn(Txn(then=(Delete(b"coord/services/s/" + name),)))
+        sandbox.server.put(b"coord/services/s/!drain/drained", b"")
+        store(sandbox, "successor", "restarted:1", state=LEAVING)
+        for _ in range(9):
+            catch_up(view)
+
+        assert [instance.id for instance in view.instances] == ["up"]
+        assert [instance.id for instance in view.registered] == ["up", "sick"]
+        assert {address for _, address in view._mirror.held_addresses()} == {"up:1", "sick:1", "expired:1"}
+        for _ in range(60):  # each takes a second
+            catch_up(view)
+        assert {address for _, address in view._mirror.held_addresses()} == {"up:1", "sick:1"}

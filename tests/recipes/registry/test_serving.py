@@ -39,6 +39,11 @@ def listen_on(monkeypatch, *addresses):
     )
 
 
+def served_address(given=None, port=None):
+    served = listening.find_server(given, port)
+    return None if served is None else served.address
+
+
 @pytest.fixture
 def port(monkeypatch):
     """The only port on which this process appears to listen."""
@@ -65,7 +70,7 @@ def test_the_address(port, monkeypatch, given, environment, address):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.setenv(name, environment.get(name, ""))
 
-    served = listening.served_address(given)
+    served = served_address(given, 8080)
     assert served is not None
     assert listening.reachable_address("orders", served, given, ()) == address
 
@@ -73,10 +78,10 @@ def test_the_address(port, monkeypatch, given, environment, address):
 def test_a_named_port_is_awaited_and_gives_the_host(monkeypatch):
     """At first only another port is open. Once port 80 is, its host is used, preferring one that is not loopback."""
     listen_on(monkeypatch, ("0.0.0.0", 9464))
-    assert listening.served_address(":80") is None
+    assert served_address(":80") is None
 
     listen_on(monkeypatch, ("0.0.0.0", 9464), ("127.0.0.1", 80), ("192.168.0.7", 80))
-    assert listening.served_address(":80") == "192.168.0.7:80"
+    assert served_address(":80") == "192.168.0.7:80"
 
 
 @pytest.mark.parametrize(
@@ -101,8 +106,8 @@ def test_a_detected_loopback_address_is_reported_if_the_registry_is_remote(caplo
 def test_a_process_with_several_ports_must_name_one(monkeypatch):
     listen_on(monkeypatch, ("127.0.0.1", 80), ("127.0.0.1", 81))
     with pytest.raises(coord.UsageError, match=r"listens on several ports \(80, 81\)"):
-        listening.served_address()
-    assert listening.served_address("127.0.0.1:80") == "127.0.0.1:80"
+        served_address()
+    assert served_address("127.0.0.1:80") == "127.0.0.1:80"
 
 
 def test_an_id_of_none_is_the_default_id_which_all_workers_share(monkeypatch, coord_client):
@@ -154,7 +159,7 @@ def test_a_detected_port_is_deregistered_when_a_second_one_appears(monkeypatch, 
     """
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
-    listen_on(monkeypatch, ("127.0.0.1", 9464))
+    listen_on(monkeypatch, ("127.0.0.1", 80))
     with coord.serving("detected", drain=0), coord.serving("named", "127.0.0.1:80", drain=0):
         until(lambda: coord_client.instances("detected") and coord_client.instances("named"), "both are registered")
 
@@ -179,7 +184,7 @@ def test_one_server_is_registered_in_several_layouts_namespaces_and_clusters(por
         places += [(other_namespace, "coord"), (other_cluster, "coord")]
 
         for client, layout in places:
-            stack.enter_context(client.serving("orders", "127.0.0.1:80", layout=layout, drain=0))
+            stack.enter_context(client.serving("orders", "127.0.0.1:8080", layout=layout, drain=0))
             until(partial(client.instances, "orders", layout=layout), f"{client} has it in the {layout} layout")
 
 
@@ -189,11 +194,11 @@ def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(
     """
     monkeypatch.setattr(listening.GunicornMaster, "listening", True)
     with coord.connect("memory://") as one, coord.connect([one.endpoints[0], "127.0.0.1:1"]) as other:
-        old = one.serving("orders", "127.0.0.1:80", ttl=600).open()
+        old = one.serving("orders", "127.0.0.1:8080", ttl=600).open()
         until(lambda: one.instances("orders"), "the old worker has registered")
 
         # A new worker takes over, with another list of endpoints for the same cluster.
-        with other.serving("orders", "127.0.0.1:80", zone="new", ttl=600):
+        with other.serving("orders", "127.0.0.1:8080", zone="new", ttl=600):
             until(lambda: one.instances("orders")[0].zone == "new", "the new worker has registered")
 
             key = one.instances("orders")[0].key
@@ -205,7 +210,7 @@ def test_a_worker_that_was_reloaded_with_other_endpoints_keeps_its_registration(
 def test_a_leaving_worker_does_not_overwrite_a_successor_that_has_just_registered(port, monkeypatch, coord_client):
     """Under gunicorn, a leaving worker reads its key, pauses, and writes it again. It is replaced during the pause."""
     monkeypatch.setattr(listening.GunicornMaster, "listening", True)
-    old = coord_client.serving("orders", "127.0.0.1:80", ttl=600).open()
+    old = coord_client.serving("orders", "127.0.0.1:8080", ttl=600).open()
     (instance,) = until(lambda: coord_client.instances("orders"), "the old worker has registered")
 
     lease = coord_client.lease.grant(600).id
@@ -216,18 +221,16 @@ def test_a_leaving_worker_does_not_overwrite_a_successor_that_has_just_registere
 
 
 def test_a_server_that_listens_late_causes_one_warning(monkeypatch, caplog, coord_client):
-    """The time allowed for starting is 0, so each of the four lookups that miss port 80 is late."""
-    # The process listens on port 81 for the first four lookups, and then on port 80.
-    ports = iter([81] * 4)
-    monkeypatch.setattr(
-        system, "listeners", lambda: [system.Listener(("127.0.0.1", next(ports, 80)), blocking=False, identity="")]
-    )
+    """The time allowed for starting is 0, so each of the first lookups, which find no socket, is late."""
+    lookups = iter([[]] * 8)
+    opened = [system.Listener(("127.0.0.1", 80), blocking=False, identity="")]
+    monkeypatch.setattr(system, "listeners", lambda: next(lookups, opened))
     monkeypatch.setattr("coord.recipes._blocking.registry.serving.STARTUP_SECONDS", 0)
 
     with coord.serving("orders", ":80", drain=0):
         until(lambda: coord_client.instances("orders"), "it is registered")
 
-    assert caplog.text.count("not listening on :80 (TCP ports of this process: 81)") == 1
+    assert caplog.text.count("not listening on :80 (TCP ports of this process: none)") == 1
 
 
 @pytest.mark.socket_table
@@ -245,10 +248,10 @@ def test_an_event_loop_ignores_the_port_of_a_threaded_server(monkeypatch):
 
     # A blocking socket belongs to a threaded server, and a non-blocking one to the event loop.
     with socket.create_server(("127.0.0.1", 0)):
-        assert listening.async_served_address() is None
+        assert listening.async_find_server() is None
         with socket.create_server(("127.0.0.1", 0)) as server:
             server.setblocking(False)
-            assert listening.async_served_address() == f"127.0.0.1:{server.getsockname()[1]}"
+            assert listening.async_find_server().address == f"127.0.0.1:{server.getsockname()[1]}"
 
 
 @pytest.mark.linux
@@ -318,13 +321,13 @@ def test_a_worker_that_takes_over_keeps_the_state_until_its_own_check_ends(port,
         coord.connect("memory://") as one,
         coord.connect(one.endpoints[0]) as other,
         one.discover("orders", layout=layout) as view,
-        one.serving("orders", "127.0.0.1:80", check=first, **options) as old,
+        one.serving("orders", "127.0.0.1:8080", check=first, **options) as old,
     ):
         first.results.put(True)
         registered = view.pick(timeout=20)
 
         # The second worker starts to check only once the first has left.
-        with other.serving("orders", "127.0.0.1:80", check=second, **options):
+        with other.serving("orders", "127.0.0.1:8080", check=second, **options):
             assert not second.called.wait(0.3)
             old.close()
             until(second.called.is_set, "the second worker checks")
@@ -347,19 +350,18 @@ def test_a_worker_that_takes_over_an_unhealthy_instance_does_not_make_it_availab
     with (
         coord.connect("memory://") as one,
         coord.connect(one.endpoints[0]) as other,
-        one.serving("orders", "127.0.0.1:80", check=first, **options) as old,
+        one.serving("orders", "127.0.0.1:8080", check=first, **options) as old,
     ):
         first.results.put(False)
-        until(lambda: one.instances("orders"), "it is registered")
-        [registered] = one.instances("orders")
+        [registered] = until(lambda: one.registered("orders"), "it is registered")
         lease = until(lambda: one.get(registered.key), "it is stored").lease
 
-        with other.serving("orders", "127.0.0.1:80", check=second, **options):
+        with other.serving("orders", "127.0.0.1:8080", check=second, **options):
             assert not second.called.wait(0.3)  # it starts to check only once the first has left
             old.close()
 
             until(lambda: (item := one.get(registered.key)) and item.lease != lease, "the second worker has written")
-            assert not one.instances("orders")[0].available
+            assert not one.registered("orders")[0].available
             second.results.put(True)  # ends the blocked check
 
 
@@ -369,7 +371,7 @@ def test_a_timeout_does_not_end_the_attempts_to_register(port):
     """
     with FaultyServer() as server, coord.connect(server.url) as client, ExitStack() as stack:
         with server.partition():
-            stack.enter_context(client.serving("orders", "127.0.0.1:80", drain=0, timeout=0.1))
+            stack.enter_context(client.serving("orders", "127.0.0.1:8080", drain=0, timeout=0.1))
             with pytest.raises((coord.CallTimeout, coord.Unavailable)):
                 client.get("key", timeout=1.5)  # outlasts the first attempt, which may take 1 s
 
@@ -380,7 +382,7 @@ def test_a_timeout_does_not_end_the_attempts_to_register(port):
 def test_an_outage_before_the_first_write_does_not_prevent_closing(port: None) -> None:
     """The server is cut off, so the registration waits for its first write. `close` must return during the outage."""
     with FaultyServer() as server, coord.connect(server.url) as client:
-        serving = client.serving("orders", "127.0.0.1:80", drain=0)
+        serving = client.serving("orders", "127.0.0.1:8080", drain=0)
         closing = threading.Thread(target=serving.close)
         handler = signal.getsignal(signal.SIGTERM)
 
@@ -403,10 +405,10 @@ def test_a_restarted_server_does_not_inherit_the_health_of_a_crashed_one(port):
     with (
         coord.connect("memory://") as crashed,
         coord.connect(crashed.endpoints[0]) as client,
-        crashed.register("orders", "127.0.0.1:80", id="1"),  # it is healthy, and its key is still there
-        client.serving("orders", "127.0.0.1:80", id="1", drain=0, check=check, check_every=60, check_timeout=60),
+        crashed.register("orders", "127.0.0.1:8080", id="1"),  # it is healthy, and its key is still there
+        client.serving("orders", "127.0.0.1:8080", id="1", drain=0, check=check, check_every=60, check_timeout=60),
     ):
-        until(lambda: not client.instances("orders")[0].available, "it waits for its first check")
+        until(lambda: not client.registered("orders")[0].available, "it waits for its first check")
         check.results.put(True)  # ends the blocked check
 
 
@@ -417,3 +419,91 @@ def test_an_address_whose_path_would_be_lost_is_refused(coord_client, monkeypatc
     monkeypatch.setenv("COORD_ADVERTISE", "127.0.0.1/shop")
     with pytest.raises(coord.UsageError, match="whole URL"):
         coord_client.serving("orders")
+
+
+@pytest.mark.parametrize(
+    ("given", "own_port", "variable", "sockets", "address"),
+    [
+        ("h:80", None, "", [("::", 9464)], None),
+        ("h:80", None, "", [("::", 9464), ("::", 80)], "h:80"),
+        ("http://h:80/shop", None, "", [("::", 9464)], None),
+        ("http://h:80/shop", None, "", [("::", 80)], "http://h:80/shop"),
+        ("https://h/shop", None, "", [("::", 8000)], "https://h/shop"),
+        ("https://h/shop", 8000, "", [("::", 9464)], None),
+        ("h:80", 8000, "9464", [("::", 80), ("::", 9464)], None),
+        ("h:80", None, "8000", [("::", 8000)], "h:80"),
+        (":80", 8000, "", [("10.0.0.7", 8000)], "10.0.0.7:80"),
+        ("h", 8000, "", [("::", 8000), ("::", 9464)], "h:8000"),
+        ("h:80", None, "", [None], "h:80"),  # None is a Unix socket
+        ("h:80", None, "", [None, ("::", 9464)], None),
+        ("h:80", 8000, "", [None], None),
+    ],
+)
+def test_only_its_own_port_shows_that_a_server_listens(monkeypatch, given, own_port, variable, sockets, address):
+    monkeypatch.setenv("COORD_LISTEN_PORT", variable)
+    listen_on(monkeypatch, *sockets)
+    assert served_address(given, own_port) == address
+
+
+@pytest.mark.parametrize(("own_port", "variable"), [(0, ""), ("8000", ""), (None, "http"), (None, "65536")])
+def test_an_invalid_port_is_refused(monkeypatch, coord_client, own_port, variable):
+    monkeypatch.setenv("COORD_LISTEN_PORT", variable)
+    with pytest.raises(coord.UsageError, match=r"(?i)port"):
+        coord_client.serving("orders", "h:80", port=own_port)
+
+
+def test_a_server_on_other_ports_is_a_failure_until_its_port_opens(port, monkeypatch, coord_client):
+    monkeypatch.setattr("coord.recipes._blocking.registry.serving.STARTUP_SECONDS", 0)
+    with coord_client.serving("orders", "h:80", drain=0) as serving:
+        (failure,) = until(lambda: coord_client.failures, "it is reported")
+        assert "port= or COORD_LISTEN_PORT" in str(failure.error)
+        assert serving._refused
+
+        listen_on(monkeypatch, ("::", 80))
+        until(lambda: coord_client.instances("orders"), "it is registered")
+        assert not coord_client.failures
+        assert not serving._refused
+
+
+@pytest.mark.linux
+def test_a_server_is_deregistered_while_its_port_is_closed(coord_client):
+    """The test's own coord server listens on a Unix socket all the time."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = server.getsockname()
+        with coord_client.serving("orders", f"127.0.0.1:{address[1]}", drain=0) as serving:
+            until(lambda: serving.update(weight=2), "it is registered")
+            server.close()
+            until(lambda: not coord_client.registered("orders"), "it is deregistered")
+            assert serving.out_of_rotation
+
+            with socket.create_server(address):
+                (instance,) = until(lambda: coord_client.instances("orders"), "it is registered again")
+                assert instance.weight == 2
+
+
+def test_a_check_that_returns_a_number_is_a_failure(port, coord_client):
+    with coord_client.serving("orders", ":8080", drain=0, check=lambda: 0) as serving:
+        (failure,) = until(lambda: coord_client.failures, "it is reported")
+        assert "return a comparison" in str(failure.error)
+        until(lambda: serving._refused, "probes fail")
+        assert not coord_client.instances("orders")
+
+
+def test_a_refused_update_is_taken_back(port, coord_client):
+    health = [True]
+    options = {"metadata": {"v": "1"}, "check": lambda: health[0], "check_every": 0.1, "check_failures": 1}
+    with coord_client.serving("orders", ":8080", drain=0, **options) as serving:
+        until(lambda: serving.update(weight=2), "it is registered")
+        with pytest.raises(coord.RequestRefused):
+            serving.update(metadata={"notes": "x" * 1_700_000})
+        assert serving._options["metadata"] == {"v": "1"}
+
+        health[0] = False
+        assert serving.update(weight=3)
+        until(lambda: not coord_client.instances("orders"), "the check still takes it out of rotation")
+        assert [(one.weight, one.metadata) for one in coord_client.registered("orders")] == [(3, {"v": "1"})]
+
+
+def test_the_default_id_contains_no_path():
+    assert listening.id_of_address("https://h:1/hooks/token", "coord").isdigit()
+    assert listening.id_of_address("https://h:1/", "coord").startswith("https---h-1")

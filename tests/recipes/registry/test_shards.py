@@ -26,7 +26,7 @@ def view(coord_client):
 
 
 def owners(view):
-    return {instance.id: len(instance.shards) for instance in view.instances if instance.available}
+    return {instance.id: len(instance.shards) for instance in view.instances}
 
 
 def register(client, name, shards=4, **options):
