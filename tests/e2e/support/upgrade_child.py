@@ -127,11 +127,11 @@ class Application:
         until(lambda: self.config.current[self.other] == number)
 
         self.instance.update(metadata={"round": str(number)})
-        until(lambda: [each.metadata.get("round") for each in self.instances.instances] == [str(number)] * 2)
+        until(lambda: [each.metadata.get("round") for each in self.registered()] == [str(number)] * 2)
 
         drains = self.client.drains("api")
         drains.add(self.other, reason="upgrade")
-        until(lambda: not any(each.available for each in self.instances.instances))
+        until(lambda: all(each.drained for each in self.registered()))
 
         member_id = f"{self.name}-{number}"
         with self.party.join(id=member_id, ttl=PATIENCE):
@@ -139,6 +139,10 @@ class Application:
             next(event for event in self.monitor if event.member.id == f"{self.other}-{number}")
             self.meet()
         drains.remove(self.name)
+
+    def registered(self):
+        """Return all instances. The other process may already have drained one, and 2.0 has no `registered`."""
+        return getattr(self.instances, "registered", self.instances.instances)
 
     def meet(self):
         self.client.barrier("step", 2, ttl=PATIENCE).wait(PATIENCE)
