@@ -296,6 +296,11 @@ def test_a_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> Non
     assert from_file(str(path)) == {"name": "x"}
 
 
+def test_a_file_may_have_a_whole_float_and_an_unquoted_off(tmp_path: Path) -> None:
+    found = read(tmp_path, "quota-backend-bytes: 8.589934592e+09\nproxy: off\nenable-pprof: off\n")
+    assert found == {"quota-backend-bytes": "8589934592", "proxy": "off", "enable-pprof": "false"}
+
+
 def test_a_file_may_be_json(tmp_path: Path) -> None:
     assert read(tmp_path, '{"name": "x", "quota-backend-bytes": 7}') == {"name": "x", "quota-backend-bytes": "7"}
 
