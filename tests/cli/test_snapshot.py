@@ -61,6 +61,14 @@ def test_an_emptied_server_does_not_replace_the_only_backup(tmp_path: Path, caps
     assert str(kept) in warning
 
 
+def test_another_cluster_that_has_passed_the_revision_does_not_replace_it(tmp_path: Path, capsys) -> None:
+    write_and_save(capsys, tmp_path / "full", 3)
+    good = (tmp_path / "backup.db").read_bytes()
+
+    assert "shares no member" in write_and_save(capsys, tmp_path / "emptied", 5)
+    assert [kept.read_bytes() for kept in tmp_path.glob("backup.db.*")] == [good]
+
+
 def test_a_backup_without_changes_since_its_restore_is_kept_too(tmp_path: Path, capsys) -> None:
     """Its keys have low revisions, which the emptied server has already passed."""
     write_and_save(capsys, tmp_path / "first", 1)
