@@ -11,10 +11,11 @@ from collections.abc import Sequence
 import click
 
 from coord._system import commands
-from coord.cli import processes
+from coord.cli import output, processes
 from coord.cli.options import Options
 from coord.cli.parsing import Command, argument
 from coord.cli.raw_config import RawConfig
+from coord.errors import UsageError
 
 
 @click.command(cls=Command, example="coord env /app/ -- printenv LEVEL")
@@ -42,24 +43,47 @@ def env(options: Options, prefix: str, command: tuple[str, ...], restart: bool) 
 
 
 def _variables(config: RawConfig) -> dict[str, str]:
-    """Convert a configuration to environment variables: the field db/url becomes DB_URL."""
-    return {
-        re.sub("[^A-Za-z0-9]", "_", path).upper(): text
-        for path, text in config.current.items()
-        if "\0" not in text  # an environment variable cannot contain a zero byte
-    }
+    """Convert a configuration to environment variables: the field db/url becomes DB_URL.
+
+    Raises:
+        UsageError: If a value cannot be passed on.
+    """
+    texts = config.current
+    paths: dict[str, str] = {}
+    for path, text in texts.items():
+        if "\0" in text:
+            raise UsageError(f"the key {path!r} has a null byte, which no variable can hold; change or move that key")
+
+        name = re.sub("[^A-Za-z0-9]", "_", path).upper()
+        if texts[paths.setdefault(name, path)] != text:
+            raise UsageError(f"the keys {paths[name]!r} and {path!r} both give the variable {name}; rename one")
+    return {name: texts[path] for name, path in paths.items()}
 
 
 def _run(command: Sequence[str], config: RawConfig) -> int:
     """Run the command, restarting it when the variables change, and return its exit code."""
     variables = _variables(config)
     changed = False
+    problem = ""
     signals = processes.Signals()
+
+    def latest_variables() -> dict[str, str]:
+        """Return the previous variables if the new ones cannot be passed on, so that a bad change stops nothing."""
+        nonlocal problem
+        try:
+            latest = _variables(config)
+        except UsageError as error:
+            if str(error) != problem:
+                problem = str(error)
+                output.problem(f"coord env: the command keeps its variables, because {problem}")
+            return variables
+        problem = ""
+        return latest
 
     def signal_to_send() -> signal.Signals | None:
         """Ask for SIGTERM once, when the variables have changed."""
         nonlocal changed
-        if changed or signals.stopping or _variables(config) == variables:
+        if changed or signals.stopping or latest_variables() == variables:
             return None
         changed = True
         return signal.SIGTERM
@@ -70,5 +94,5 @@ def _run(command: Sequence[str], config: RawConfig) -> int:
             if signals.stopping or not changed:
                 return code
 
-            variables = _variables(config)
+            variables = latest_variables()
             changed = False

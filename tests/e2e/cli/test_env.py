@@ -44,9 +44,8 @@ def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
 
 def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
     client.put("/app/db/url", "postgres://db1")
-    client.put("/app/binary", b"\0")
 
-    # A key that has keys below it must not keep the command from starting, nor must the two binary values.
+    # A key that has keys below it must not keep the command from starting, nor must a binary value.
     client.put("/app/db", "a key with keys below it")
     client.put("/app/secret", b"\xff")
 
