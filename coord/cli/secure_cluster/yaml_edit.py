@@ -17,6 +17,7 @@ def edited(content: bytes, settings: dict[str, Any]) -> str | None:
 
     lines = text.removeprefix("\ufeff").rstrip("\n").split("\n")
     root = yaml.compose("\n".join(lines), yaml.SafeLoader)
+    assert isinstance(root, yaml.MappingNode)  # the caller has read the settings from it
     if root.flow_style:  # JSON, which has no comments
         return yaml.safe_dump(settings, sort_keys=False)
 
@@ -51,7 +52,7 @@ def _edits(node: yaml.Node, old: dict[str, Any], new: dict[str, Any]) -> Iterato
 
         last = _last_leaf(value).end_mark
         replacement = entries({name: new[name]} if name in new else {})
-        _, hash_sign, comment = last.buffer[last.pointer :].partition("\n")[0].rstrip("\0").partition("#")
+        _, hash_sign, comment = (last.buffer or "")[last.pointer :].partition("\n")[0].rstrip("\0").partition("#")
         above = [f"{indent}#{comment}"] if hash_sign and last.column else []
         yield key.start_mark.line, last.line + bool(last.column), above + replacement
 
