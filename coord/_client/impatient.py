@@ -126,10 +126,10 @@ class ImpatientThreads(_Impatient):
 
                 try:
                     return await self._send_patiently(call, due)
-                except TRANSIENT:
+                except TRANSIENT as error:
                     left = self._patience.time_left(began, due)
-                    if left and call.write:
-                        raise  # only the recipe knows how to repeat it
+                    if left and not error.outcome_known:
+                        raise  # only the recipe knows how to repeat it, which starts the patience over
                     left = left and max(left, self._patience.seconds)
         finally:
             self._pending.discard(token)

@@ -11,8 +11,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import coord
+from coord._backend.patience import Patience, ServerSilent
+from coord._core.coroutines import run_blocking
 from coord.errors import AuthenticationFailed, LockTimeout, PermissionDenied
 from coord.integrations import prometheus
+from coord.ops import Put, Txn
 from coord.testing.server import FaultyServer
 from tests.conftest import make_server
 from tests.support.both_apis import APIS, as_async, resolve, run_with_client, sleep
@@ -142,6 +145,18 @@ async def test_a_waiter_enters_when_the_server_goes_silent_and_a_running_block_g
                 with server.partition():
                     assert await waiter == "entered"
                     await sleep(2)  # the permit of this block expires
+
+
+def test_a_blocking_write_that_cannot_connect_uses_up_the_patience():
+    """A recipe would repeat it after any other error, each time with a new patience."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        with coord.connect(f"http://127.0.0.1:{unused.getsockname()[1]}") as client:
+            for _ in range(3):
+                patience = Patience(0.25)
+                patience.served()
+                with pytest.raises(ServerSilent):
+                    run_blocking(client._backend.impatient(patience).txn(Txn(then=(Put(b"key", b""),)), deadline=None))
 
 
 @contextmanager
