@@ -8,7 +8,7 @@ a flood never reaches the server.
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Final, NoReturn, Self
@@ -17,12 +17,14 @@ from coord._backend.backend import Backend
 from coord._core import fork
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import CALL_SECONDS
+from coord._core.waiting import async_caller
 from coord.errors import LockTimeout, NotOwner, UsageError
 from coord.recipes._base import admission
 from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.fail_open import Fallback, PerClient
 from coord.recipes._base.keys import permits_of
 from coord.recipes._base.ownership.guard import GuardBase, LockTerms
+from coord.recipes._base.ownership.guard_tables import Blocks, entering_block
 from coord.recipes.locks.permits import Demand
 from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
 
@@ -106,7 +108,7 @@ class AsyncFailOpenSemaphore(AsyncSemaphore):
 
     def _set_name(self, *names: str | bytes) -> None:
         super()._set_name(*names)
-        self._claims: deque[Claim] = deque()  # of the open blocks, which are all alike
+        self._claims: Blocks[Claim] = Blocks()
 
     async def __aenter__(self) -> None:  # type: ignore[override]
         assert self._patience is not None
@@ -127,7 +129,7 @@ class AsyncFailOpenSemaphore(AsyncSemaphore):
                     f"{self.name!r} was not acquired in time; this client has its permits", name=self.name
                 )
             claim.permit = await run_async(fallback.shared(self._client, permits_of(self._key) + b"/", take))
-            self._claims.append(claim)
+            self._claims[claim] = entering_block(async_caller())
         except BaseException:
             claim.counts.give_back(claim)
             raise
@@ -135,10 +137,9 @@ class AsyncFailOpenSemaphore(AsyncSemaphore):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        try:
-            claim = self._claims.popleft()
-        except IndexError:
-            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name) from None
+        claim = self._claims.take(async_caller())
+        if claim is None:
+            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
 
         try:
             if claim.permit is not None:

@@ -3,18 +3,19 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import NoReturn, Self
 
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import CALL_SECONDS
+from coord._core.waiting import caller
 from coord.errors import LockTimeout, NotOwner, UsageError
 from coord.recipes._base.deadline import Deadline
 from coord.recipes._base.fail_open import Fallback
 from coord.recipes._base.keys import permits_of
 from coord.recipes._base.ownership.guard import LockTerms
+from coord.recipes._base.ownership.guard_tables import Blocks, entering_block
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
 from coord.recipes.locks.fail_open_semaphore import Claim, counts, wait_for_count
 
@@ -27,7 +28,7 @@ class FailOpenSemaphore(Semaphore):
 
     def _set_name(self, *names: str | bytes) -> None:
         super()._set_name(*names)
-        self._claims: deque[Claim] = deque()  # of the open blocks, which are all alike
+        self._claims: Blocks[Claim] = Blocks()
 
     def __enter__(self) -> None:  # type: ignore[override]
         assert self._patience is not None
@@ -48,7 +49,7 @@ class FailOpenSemaphore(Semaphore):
                     f"{self.name!r} was not acquired in time; this client has its permits", name=self.name
                 )
             claim.permit = run_blocking(fallback.shared(self._client, permits_of(self._key) + b"/", take))
-            self._claims.append(claim)
+            self._claims[claim] = entering_block(caller())
         except BaseException:
             claim.counts.give_back(claim)
             raise
@@ -56,10 +57,9 @@ class FailOpenSemaphore(Semaphore):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        try:
-            claim = self._claims.popleft()
-        except IndexError:
-            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name) from None
+        claim = self._claims.take(caller())
+        if claim is None:
+            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
 
         try:
             if claim.permit is not None:

@@ -3,6 +3,8 @@
 import ast
 import asyncio
 import socket
+import subprocess
+import sys
 import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -145,6 +147,26 @@ async def test_a_waiter_enters_when_the_server_goes_silent_and_a_running_block_g
                 with server.partition():
                     assert await waiter == "entered"
                     await sleep(2)  # the permit of this block expires
+
+
+FORKS_IN_A_BLOCK = """
+import os, sys, coord
+
+with coord.connect(sys.argv[1], namespace=sys.argv[2]) as client:
+    pool = client.semaphore("pool", 2, timeout=10, fail_open=30)
+    with pool:
+        if not os.fork():
+            for _ in range(2):
+                with pool:
+                    print("entered", flush=True)
+            os._exit(0)
+        os.wait()
+"""
+
+
+def test_a_forked_child_releases_its_own_permit_and_not_the_inherited_one(server, prefix):
+    command = sys.executable, "-c", FORKS_IN_A_BLOCK, server.endpoint, prefix.decode()
+    assert subprocess.check_output(command, text=True).split() == ["entered"] * 2
 
 
 def test_a_blocking_write_that_cannot_connect_uses_up_the_patience():
