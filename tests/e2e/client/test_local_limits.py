@@ -18,6 +18,7 @@ from coord._core.coroutines import run_blocking
 from coord.errors import AuthenticationFailed, LockTimeout, PermissionDenied
 from coord.integrations import prometheus
 from coord.ops import Put, Txn
+from coord.recipes._base import fail_open
 from coord.testing.server import FaultyServer
 from tests.conftest import make_server
 from tests.support.both_apis import APIS, as_async, resolve, run_with_client, sleep
@@ -130,6 +131,14 @@ def test_a_client_keeps_to_its_rate_and_reports_the_outage_once(api, caplog):
     assert events(caplog) == ["limits_local", "limits_shared"]
 
 
+def test_an_outage_ends_without_a_caller(caplog, monkeypatch):
+    monkeypatch.setattr(fail_open, "IDLE_SECONDS", 0.2)
+    with FaultyServer() as server, coord.connect(server.url) as client:
+        with server.partition():
+            assert client.rate_limit("mails", 5, fail_open=1).try_acquire()
+        until(lambda: events(caplog) == ["limits_local", "limits_shared"], "the end of the outage")
+
+
 async def test_a_waiter_enters_when_the_server_goes_silent_and_a_running_block_goes_on():
     with FaultyServer() as server, server.direct.semaphore("pool", 2):
         async with coord.aio.connect(server.url) as client:
@@ -207,11 +216,14 @@ def slow_link(endpoint, delay):
 
 
 @pytest.mark.parametrize("api", APIS)
-def test_a_link_that_is_always_too_slow_is_logged_once(api, server, prefix, caplog):
+def test_a_link_that_is_always_too_slow_is_logged_once(api, server, prefix, caplog, monkeypatch):
+    monkeypatch.setattr(fail_open, "IDLE_SECONDS", 0.2)
+
     async def work(client):
         for tenant in range(40):
             async with as_async(client.semaphore(f"requests/{tenant}", 1, fail_open=0.05)):
                 await sleep(0.1)
+        await sleep(1.5)  # a time without callers does not make the link any faster
 
     with slow_link(server.endpoint, 0.2) as endpoint:
         run_with_client(api, work, endpoint, prefix.decode())
