@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 import coord
 from coord._backend.patience import Patience, ServerSilent
 from coord._core.coroutines import run_blocking
-from coord.errors import AuthenticationFailed, LockTimeout, PermissionDenied
+from coord.errors import AuthenticationFailed, CallTimeout, LockTimeout, PermissionDenied
 from coord.integrations import prometheus
 from coord.ops import Put, Txn
 from coord.recipes._base import fail_open
@@ -119,6 +119,10 @@ def test_a_client_keeps_to_its_rate_and_reports_the_outage_once(api, caplog):
             for _ in range(3):
                 assert await resolve(quick.acquire())
             assert registry.get_sample_value("coord_limits_local") == 1
+
+            with pytest.raises(CallTimeout) as late:
+                await resolve(mails.reset())
+            assert not late.value.outcome_known
 
         while registry.get_sample_value("coord_limits_local"):
             await resolve(quick.acquire())
