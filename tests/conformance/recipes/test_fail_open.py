@@ -32,8 +32,8 @@ def test_the_limits_are_shared_with_other_clients(client, other):
 
 async def test_a_burst_of_two_clients_gets_exactly_the_limit(endpoint, prefix):
     async with (
-        coord.aio.connect(endpoint, namespace=prefix) as one,
-        coord.aio.connect(endpoint, namespace=prefix) as two,
+        coord.aio.connect(endpoint, namespace=prefix, timeout=PATIENCE) as one,
+        coord.aio.connect(endpoint, namespace=prefix, timeout=PATIENCE) as two,
     ):
         limits = [client.rate_limit("mails", 50, per="1h", fail_open=3) for client in (one, two)]
         assert sum(await asyncio.gather(*(limit.try_acquire() for limit in limits * 500))) == 50

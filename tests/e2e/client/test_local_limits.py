@@ -227,9 +227,9 @@ def test_a_link_that_is_always_too_slow_is_logged_once(api, server, prefix, capl
         for tenant in range(40):
             async with as_async(client.semaphore(f"requests/{tenant}", 1, fail_open=0.05)):
                 await sleep(0.1)
-        await sleep(1.5)  # a time without callers does not make the link any faster
+        await sleep(2)  # a time without callers does not make the link any faster
 
-    with slow_link(server.endpoint, 0.2) as endpoint:
+    with slow_link(server.endpoint, 0.5) as endpoint:
         run_with_client(api, work, endpoint, prefix.decode())
 
     until(lambda: events(caplog), "the log")
