@@ -11,7 +11,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
-from typing import Final, NoReturn, Self
+from typing import Final, NoReturn
 
 from coord._backend.backend import Backend
 from coord._core import fork
@@ -25,6 +25,7 @@ from coord.recipes._base.fail_open import Fallback, PerClient
 from coord.recipes._base.keys import permits_of
 from coord.recipes._base.ownership.guard import GuardBase, LockTerms
 from coord.recipes._base.ownership.guard_tables import Blocks, entering_block
+from coord.recipes.locks.base import AsyncLockBase
 from coord.recipes.locks.permits import Demand
 from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
 
@@ -151,7 +152,7 @@ class AsyncFailOpenSemaphore(AsyncSemaphore):
         """Raise `UsageError`, because there may be no permit to return."""
         raise UsageError("a semaphore with fail_open has no guard to return; use it in a 'with' statement")
 
-    async def _call_under[R](self, locks: Sequence[Self], body: Callable[[], Awaitable[R]]) -> R:
+    async def _call_under[R](self, locks: Sequence[AsyncLockBase[AsyncPermit]], body: Callable[[], Awaitable[R]]) -> R:
         """Call a decorated function. There is no guard for a request to keep."""
         lock, *others = locks
         async with lock:

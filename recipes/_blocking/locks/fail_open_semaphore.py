@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import NoReturn, Self
+from typing import NoReturn
 
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import CALL_SECONDS
@@ -16,6 +16,7 @@ from coord.recipes._base.fail_open import Fallback
 from coord.recipes._base.keys import permits_of
 from coord.recipes._base.ownership.guard import LockTerms
 from coord.recipes._base.ownership.guard_tables import Blocks, entering_block
+from coord.recipes._blocking.locks.base import LockBase
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
 from coord.recipes.locks.fail_open_semaphore import Claim, counts, wait_for_count
 
@@ -71,7 +72,7 @@ class FailOpenSemaphore(Semaphore):
         """Raise `UsageError`, because there may be no permit to return."""
         raise UsageError("a semaphore with fail_open has no guard to return; use it in a 'with' statement")
 
-    def _call_under[R](self, locks: Sequence[Self], body: Callable[[], R]) -> R:
+    def _call_under[R](self, locks: Sequence[LockBase[Permit]], body: Callable[[], R]) -> R:
         """Call a decorated function. There is no guard for a request to keep."""
         lock, *others = locks
         with lock:
