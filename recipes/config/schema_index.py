@@ -7,17 +7,20 @@ import operator
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
-from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from coord._core.model import KeyValue
+from coord.recipes.config.published import has_secret, known_schema_at
 
 SCHEMAS: Final = b"coord/config-schemas/"
 
 LASTING_SECRETS: Final = "secrets-"
 """How the name of a schema begins if it has only the secret fields of a model, and no lease."""
 
+_NOT_ABOUT_SECRETS: Final = frozenset(
+    {"description", "required", "x-types", "x-filled", "x-inherited", "x-unclear", "x-own", "x-flags"}
+)
 _HISTORY: Final = b"coord/config/"
 _MAX_SCHEMAS: Final = 1000
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
@@ -65,7 +68,7 @@ class SchemaIndex:
         is_lasting = item.key.rpartition(b"/")[2].startswith(LASTING_SECRETS.encode())
         if item.key not in self._schemas and not is_lasting:
             self._forgettable.append(item.key)
-        self._schemas[item.key] = _Published(_prefix_in(item.key, SCHEMAS), schema, _has_secret(schema))
+        self._schemas[item.key] = _Published(_prefix_in(item.key, SCHEMAS), schema, has_secret(schema))
 
         if self._limit is not None and len(self._forgettable) > self._limit:
             del self._schemas[self._forgettable.popleft()]
@@ -92,7 +95,7 @@ class SchemaIndex:
 
     def _is_secret_field(self, key: bytes, with_secrets: tuple[bytes, ...]) -> bool:
         if known := self._known_fields(key):
-            return _has_secret(known)
+            return has_secret(known)
         return key.startswith(with_secrets)
 
     def is_plain(self, key: bytes, text: str) -> bool:
@@ -113,7 +116,7 @@ class SchemaIndex:
         for prefix, schema, _ in self._schemas.values():
             if key.startswith(prefix):
                 with suppress(*_MALFORMED):
-                    yield _field(schema, key.removeprefix(prefix).decode(errors="replace"))
+                    yield known_schema_at(schema, key.removeprefix(prefix).decode(errors="replace"))
 
 
 def _prefix_in(key: bytes, root: bytes) -> bytes:
@@ -126,53 +129,18 @@ def _prefix_in(key: bytes, root: bytes) -> bytes:
     return namespace + unquote_to_bytes(quoted)
 
 
-def _field(schema: Any, path: str) -> Any:
-    """Return the schema of a field, or of the secret that contains it. An empty path means all fields."""
-    if not path:
-        return schema
-
-    for depth, name in enumerate(path.split("/")):
-        if not schema or schema.get("writeOnly"):  # an unknown field, or a secret
-            break
-
-        # Of the unions, only "X or null" is followed. Any other counts as secret if one of its parts is.
-        if "anyOf" in schema and schema["anyOf"][1:] != [{"type": "null"}]:
-            return {"writeOnly": _has_secret(schema)}
-        parent = schema.get("anyOf", [schema])[0]
-
-        # A name is a declared field, an entry that is listed by its digest, or any other entry of a mapping.
-        digest = blake2b(name.encode(), digest_size=8).hexdigest()
-        entry = parent.get("x-entries", {}).get(digest, parent.get("additionalProperties"))
-        if entry == {} and (depth == 0 or "properties" in parent):
-            entry = None  # a process that has no model, or allows extra fields, accepts this name without knowing it
-        elif entry is None and schema.get("x-parts") and "properties" not in parent:
-            entry = {}  # the members of a tagged union are not described
-
-        declared_name = parent.get("x-aliases", {}).get(name, name)
-        schema = parent.get("properties", {}).get(declared_name, entry)
-
-    return schema
-
-
 def only_secrets(schema: Any) -> Any:
     """Return a schema without its plain fields and its descriptions, or None if it has no secret."""
-    if not _has_secret(schema):
+    if not has_secret(schema):
         return None
 
-    kept = {name: part for name, part in schema.items() if name not in ("description", "required")}
+    kept = {name: part for name, part in schema.items() if name not in _NOT_ABOUT_SECRETS}
     if "anyOf" in schema:
         kept["anyOf"] = [only_secrets(choice) or choice for choice in schema["anyOf"]]
     if "properties" in schema:
         fields = {name: only_secrets(field) for name, field in schema["properties"].items()}
         kept["properties"] = {name: field for name, field in fields.items() if field}
     return kept
-
-
-def _has_secret(schema: Any) -> bool:
-    """Return whether any part of a schema is secret. One that is nested too deeply to tell counts as secret."""
-    with suppress(RecursionError):
-        return '"writeOnly": true' in json.dumps(schema)
-    return True
 
 
 def _accepts(schema: Any, text: str) -> bool:

@@ -43,3 +43,16 @@ def test_keys_below_a_stored_object(coord_client, capsys, tmp_path, verb, before
 
     assert ("would be deleted, but is required" not in result.err) == is_valid
     assert tool.stored().texts == (after if is_valid else before)
+
+
+def test_a_value_is_checked_between_two_runs_of_a_job(coord_client, capsys, tmp_path):
+    file = tmp_path / "app.toml"
+    file.write_text("debug = false")
+    coord_client.config("/app/", defaults={"workers": 4}, file=file).open().close()
+    command = ("--endpoints", coord_client.endpoints[0], "config", "set", "/app/")
+
+    for assignment in ("workers=eight", "debug=flase", "verbose=False"):
+        assert "--force overrides this check" in run_cli(capsys, *command, assignment).err
+    assert not coord_client.config("/app/").stored().texts
+
+    assert run_cli(capsys, *command, "workers=8", "debug=False", "verbose=false").code == 0

@@ -1,12 +1,10 @@
-"""A writer without the model is refused if a running process would keep the quotes that it adds."""
+"""A writer without a model adds no quotes, because a reader with a model would keep them."""
 
 from dataclasses import dataclass
 
 import pytest
 
 from coord.errors import UsageError
-from tests.support.configs import running
-from tests.support.waiting import until
 
 
 @dataclass(frozen=True)
@@ -14,19 +12,18 @@ class Settings:
     phrase: str = ""
 
 
-def test_a_writer_without_the_model_adds_no_quotes(coord_client):
+def test_a_string_that_looks_like_a_number_needs_a_type(coord_client):
     script = coord_client.config("/app/")
 
-    with running(coord_client, Settings, author="web"):
-        with pytest.raises(UsageError, match="phrase would reach web with quotes"):
-            script.update({"phrase": "1.10"})
-        assert not script.history()
+    with pytest.raises(UsageError, match=r"phrase: this str would be read back .* give the field a default"):
+        script.update({"phrase": "1.10"})
 
-        assert script.update({"phrase": "plum", "unknown": "1.10"}).fields == ("phrase", "unknown")
+    assert not script.history()
+    assert script.update({"phrase": "plum"}).fields == ("phrase",)
 
 
-def test_a_reader_without_a_model_removes_the_quotes(coord_client):
-    with coord_client.config("/app/", defaults={"phrase": ""}) as config:
-        until(lambda: config.status().processes and not config.check({}), "the schema is published")
+def test_a_default_gives_that_type(coord_client):
+    assert coord_client.config("/app/", defaults={"phrase": ""}).update({"phrase": "1.10"}).new == {"phrase": "1.10"}
 
-        assert config.update({"phrase": "1.10"}).new == {"phrase": "1.10"}
+    with coord_client.config("/app/", Settings) as application:
+        assert application.current.phrase == "1.10"
