@@ -15,12 +15,14 @@ from coord.console.line_endings import restore_line_endings
 from coord.console.masking import MASK
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import ConfigConflict, ConfigInvalid, PermissionDenied, RevisionNotFound, UsageError
-from coord.types import StoredConfig
+from coord.recipes.config.history import entry_differences, rolled_back, secrets_changed_since, text_differences
+from coord.types import ConfigDifference, HistoryEntry, StoredConfig
 
 _MAX_FIELDS: Final = 10_000
 _MAX_DIFF: Final = 20
 _MAX_LISTED_VALUE: Final = 200
 _MAX_REVIEWED_VALUE: Final = 5000  # of a longer value, the dialog shows only the part that changes
+_NOTHING: Final = HistoryEntry(revision=0, time=0, author="", changed=(), texts={})
 
 
 async def configs(page: PageRequest) -> dict[str, Any]:
@@ -53,8 +55,7 @@ async def config(page: PageRequest) -> dict[str, Any]:
 
     diffs = []
     for entry, previous in entries.items:
-        before = previous.texts if previous else {}
-        diffs.append(_diff(page, before, entry.texts))
+        diffs.append(_diff(page, entry_differences(history, previous or _NOTHING, entry)))
 
     return {
         "stored": stored,
@@ -97,20 +98,19 @@ def _key(page: PageRequest, field: str) -> bytes:
 
 
 def _diff(
-    page: PageRequest, before: Mapping[str, str], after: Mapping[str, str], *, review: bool = False
+    page: PageRequest, changed: Sequence[ConfigDifference], *, review: bool = False
 ) -> list[tuple[str, str | None, str | None]]:
     """Return the name, old value and new value of the first changed fields, and a row that counts the others.
 
     A `review` has all changed fields, and all that is new in their values.
     """
-    changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
-
     listed = changed if review else changed[:_MAX_DIFF]
     limit = _MAX_REVIEWED_VALUE if review else _MAX_LISTED_VALUE
 
     rows = []
-    for name in listed:
-        old, new = page.values.change(_key(page, name), before.get(name), after.get(name), limit, review=review)
+    for difference in listed:
+        name = difference.field
+        old, new = page.values.change(_key(page, name), difference.before, difference.after, limit, review=review)
         rows.append((name, old, new))
     if len(changed) > len(listed):
         rows.append((f"and {len(changed) - _MAX_DIFF:,} more", None, None))
@@ -234,8 +234,10 @@ async def _check(page: PageRequest, texts: Mapping[str, str | None]) -> str:
 
 
 async def _check_rollback(page: PageRequest) -> str:
-    differences = await page.client.config(page.text("name")).diff(page.number("to"))
-    return await _check(page, {difference.field: difference.before for difference in differences})
+    config = page.client.config(page.text("name"))
+    stored = (await config.stored()).texts
+    goal = rolled_back(await config.history(), page.number("to"), stored)
+    return await _check(page, {difference.field: difference.after for difference in text_differences(stored, goal)})
 
 
 async def _save(page: PageRequest) -> str:
@@ -274,18 +276,21 @@ async def _confirm_rollback(page: PageRequest) -> Prompt:
     target = page.number("to")
 
     history = await page.client.config(page.text("name")).history()
-    entry = next((entry for entry in history if entry.revision == target), None)
-    if entry is None:
+    if not any(entry.revision == target for entry in history):
         raise RevisionNotFound(f"revision {target} is no longer in the history")
-    if entry.texts == stored.texts:
-        raise UsageError(f"the configuration already has the values of revision {target}")
+
+    differences = text_differences(stored.texts, rolled_back(history, target, stored.texts))
+    secrets = secrets_changed_since(history, target)
+    note = f". Secrets are not rolled back: {clip(', '.join(secrets))}" if secrets else ""
+    if not differences:
+        raise UsageError(f"the configuration already has the values of revision {target}{note}")
 
     return Prompt(
         title=f"Roll back to revision {target}?",
         button="Roll back",
-        text="The rollback is recorded as a new change, so it can be undone.",
+        text=f"The rollback is recorded as a new change, so it can be undone{note}.",
         warning=await _check_rollback(page),
-        diff=_diff(page, stored.texts, entry.texts, review=True),
+        diff=_diff(page, differences, review=True),
         command=Command("config rollback", [page.text("name"), str(target)]),
         state={"revision": stored.revision, "fields": len(stored.texts)},
     )

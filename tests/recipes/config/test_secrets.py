@@ -41,11 +41,11 @@ def test_the_repr_of_a_change_omits_the_raw_values(coord_client: coord.Client) -
 
 def test_the_repr_of_the_history_omits_the_raw_values(coord_client: coord.Client) -> None:
     config = coord_client.config("/app/", Database)
-    config.update({"host": "db", "password": SECRET})
+    config.update({"host": SECRET, "password": "plum"})
 
     history = config.history()
 
-    assert history[0].texts["password"] == SECRET
+    assert history[0].texts == {"host": SECRET}
     assert SECRET not in repr(history)
 
 
