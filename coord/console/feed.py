@@ -21,7 +21,7 @@ from coord.console.long_keys import abbreviate
 from coord.console.lost_services import LostServices
 from coord.console.permissions import WriteAccess
 from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
-from coord.recipes.config.schema_index import SCHEMAS, SchemaIndex
+from coord.recipes.config.schemas.index import SCHEMAS, SchemaIndex
 from coord.types import Access, AsyncWatch, EventKind, WatchEvent
 
 SERVICES: Final = b"coord/services/"

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from coord._core.redaction import with_masked_password
 from coord.console.escaping import checksum, clip, escape, message, to_bytes
-from coord.recipes.config.schema_index import SchemaIndex
+from coord.recipes.config.schemas.index import SchemaIndex
 
 MASK: Final = "••••••••"
 DRAINS: Final = b"/!drain/"

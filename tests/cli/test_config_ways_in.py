@@ -32,7 +32,7 @@ def sample(cells, count):
 
 
 def aliased(kind):
-    type Alias = kind  # pyright: ignore[reportInvalidTypeForm]
+    type Alias = kind
     return Alias
 
 

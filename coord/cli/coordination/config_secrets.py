@@ -10,8 +10,8 @@ from coord.cli import output
 from coord.cli.coordination import config_status
 from coord.errors import CoordError, PermissionDenied
 from coord.recipes.config.keys import schema_key, schemas_of
-from coord.recipes.config.lasting_schemas import LAST
-from coord.recipes.config.schema_index import SCHEMAS, SchemaIndex
+from coord.recipes.config.schemas.index import SCHEMAS, SchemaIndex
+from coord.recipes.config.schemas.lasting import LAST
 
 type Withheld = Literal["secret", "hidden"]
 """Why a value is not printed: a process has declared it secret, or it could be secret."""

@@ -103,14 +103,14 @@ def test_a_child_gets_changes_unasked_and_reports_only_once_it_reads(in_child: I
 def test_a_slow_hook_may_open_what_has_already_resumed(in_child: InChild) -> None:
     before_fork = "calls = []; own = client.config(prefix, on_change=calls.append).open()"
     code = """
-        writer.update({"level": "1"})
+        writer.update({"level": "first"})
         until(lambda: len(calls) == 2, "it has resumed")
         own.open()
-        writer.update({"level": "2"})
+        writer.update({"level": "second"})
         until(lambda: len(calls) == 4, "it has the second change")
 
         seen = [(change.old, change.new) for change in calls[2:]]
-        assert seen == [(None, {"level": "1"}), ({"level": "1"}, {"level": "2"})], seen
+        assert seen == [(None, {"level": "first"}), ({"level": "first"}, {"level": "second"})], seen
         until(lambda: len(threads("consume")) == 2, "each configuration has one thread for its callback")
         with contextlib.suppress(coord.UsageError):
             own.open()

@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field, Secret, SecretStr
 
 import coord
 from coord.console.masking import MASK, Values, address
-from coord.recipes.config.schema_index import SCHEMAS, SchemaIndex
+from coord.recipes.config.schemas.index import SCHEMAS, SchemaIndex
 from tests.e2e.console.pages import hidden_fields, loaded, mounted
 from tests.e2e.console.support import PAGES, add_dead_job
 from tests.support.configs import wait_for_schemas

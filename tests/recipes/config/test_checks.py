@@ -21,11 +21,11 @@ from pydantic_core import PydanticCustomError
 from pydantic_settings import BaseSettings
 
 from coord.errors import ConfigInvalid
-from coord.recipes.config.checks import check_texts
-from coord.recipes.config.json_schema import json_schema_of
 from coord.recipes.config.model.schema import schema_of
 from coord.recipes.config.reading.rejections import describe_rejection
 from coord.recipes.config.reading.sources import Layers, read_layers, schema_with_defaults
+from coord.recipes.config.refusals.raw_values import check_texts
+from coord.recipes.config.schemas.json_schema import json_schema_of
 from tests.recipes.config.models import Db, Everything, Level, Model, Tree, Typed, build
 
 pytestmark = pytest.mark.slow

@@ -10,11 +10,12 @@ from pydantic import BaseModel, Field, model_validator
 from pydantic_settings import BaseSettings
 
 from coord.errors import ConfigInvalid
-from coord.recipes.config.json_schema import json_schema_of
+from coord.recipes.config.edits import apply_texts
 from coord.recipes.config.model.schema import schema_of
 from coord.recipes.config.reading.sources import read_layers
-from coord.recipes.config.requirements import check_requirements, requirements_of
-from coord.recipes.config.update import apply_texts
+from coord.recipes.config.refusals.sections import check_requirements
+from coord.recipes.config.schemas.json_schema import json_schema_of
+from coord.recipes.config.schemas.requirements import requirements_of
 from tests.support.configs import running
 
 STORED = {"token": "a", "db/host": "b", "db/password": "c", "db/port": "1"}

@@ -15,7 +15,7 @@ from uuid import UUID
 
 import pydantic
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from pydantic_settings import BaseSettings
 
@@ -156,6 +156,7 @@ def test_a_value_of_the_type_of_the_default_is_read_back_equal(data: st.DataObje
     kind = data.draw(st.sampled_from([str, int, float, Decimal, date, timedelta, UUID, Colour, Level]))
     values = VALUES[kind]
     value = data.draw(values | st.none())
+    assume(not (isinstance(value, str) and value.strip().startswith(('"', "null"))))  # such a string would need quotes
 
     server = Sandbox()
     defaults = {"value": data.draw(values)}

@@ -18,7 +18,7 @@ from coord.recipes._base.keys import all_of
 from coord.recipes._base.records import encode_json
 from coord.recipes._base.retry import Retrier
 from coord.recipes.config.keys import KeyRanges, schema_key, schemas_of
-from coord.recipes.config.schema_index import SchemaIndex
+from coord.recipes.config.schemas.index import SchemaIndex
 
 
 class SecretFields:

@@ -22,7 +22,8 @@ from typing import Any, Final
 from coord.recipes.config.model.expected import CoreSchema, Expected, outline
 from coord.recipes.config.model.nodes import UNTYPED, Leaf, Node, Record
 from coord.recipes.config.model.type_info import adapter, is_text
-from coord.recipes.config.published import entry_digest
+from coord.recipes.config.model.values import SCALARS
+from coord.recipes.config.schemas.published import entry_digest
 
 type JsonSchema = dict[str, Any]
 
@@ -63,6 +64,15 @@ def json_schema_of(model: Any, schema: Record) -> JsonSchema:
     return _Walk().describe(adapter(model).core_schema, schema) | marks
 
 
+def declares_secrets(model: Any, schema: Node) -> bool:
+    """Return whether `json_schema_of` would mark a secret. Without a model, this does not import pydantic."""
+    if model is not dict:
+        return _holds_secret(adapter(model).core_schema, {})
+    if isinstance(schema, Record):
+        return any(declares_secrets(model, node) for node in schema.fields.values())
+    return schema.secret
+
+
 def _describe_defaults(record: Record) -> dict[str, JsonSchema]:
     return {name: _describe_default(node) for name, node in record.fields.items()}
 
@@ -101,7 +111,7 @@ def _holds_secret(core: CoreSchema | None, definitions: Mapping[str, CoreSchema]
     searched: set[int] = set()  # models and their defaults may contain themselves
     while pending:
         part = pending.pop()
-        if id(part) in searched:
+        if type(part) in SCALARS or id(part) in searched:
             continue
         searched.add(id(part))
 

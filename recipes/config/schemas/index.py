@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from coord._core.model import KeyValue
-from coord.recipes.config.published import has_secret, known_schema_at
+from coord.recipes.config.schemas.published import has_secret, known_schema_at
 
 SCHEMAS: Final = b"coord/config-schemas/"
 

@@ -17,9 +17,9 @@ from coord.recipes.config.model.nodes import Record, leaf_at
 from coord.recipes.config.model.paths import nest
 from coord.recipes.config.model.settings_classes import is_settings
 from coord.recipes.config.model.values import COLLECTIONS, as_record, given_fields
-from coord.recipes.config.provenance import Place, Provenance
 from coord.recipes.config.reading.own_sources import OwnSources
 from coord.recipes.config.reading.sources import Layers
+from coord.recipes.config.refusals.provenance import Place, Provenance
 
 
 def check_copied_settings(

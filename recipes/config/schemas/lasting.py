@@ -18,12 +18,12 @@ from coord.ops import Get
 from coord.recipes._base.deadline import NEVER
 from coord.recipes._base.records import encode_json
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes.config.json_schema import JsonSchema
 from coord.recipes.config.keys import schema_key
 from coord.recipes.config.model.nodes import UNTYPED
-from coord.recipes.config.published import parse_schema, schema_detail, schema_digest
 from coord.recipes.config.reading.sources import Layers
-from coord.recipes.config.schema_index import LASTING_SECRETS, only_secrets
+from coord.recipes.config.schemas.index import LASTING_SECRETS, only_secrets
+from coord.recipes.config.schemas.json_schema import JsonSchema
+from coord.recipes.config.schemas.published import parse_schema, schema_detail, schema_digest
 
 LAST: Final = "last"
 
@@ -43,8 +43,8 @@ async def store_lasting_schemas(backend: Backend, prefix: bytes, schema: JsonSch
     await retry_forever(backend, "publishing the schema", store)
 
 
-async def mark_secrets(retrier: Retrier, prefix: bytes, layers: Layers, describe: Callable[[], JsonSchema]) -> None:
-    """Store the schemas of a model now, because a short job ends before its background tasks have done so.
+async def store_before_use(retrier: Retrier, prefix: bytes, layers: Layers, describe: Callable[[], JsonSchema]) -> None:
+    """Store the schemas before `open` returns, because a short job ends before its background tasks have done so.
 
     A failure is left to those tasks. Reading a configuration needs no other permission, and no successful write.
     """

@@ -16,8 +16,8 @@ from coord.errors import ConfigInvalid, UsageError
 from coord.recipes.config.model.settings_classes import is_settings, stored_first_variant
 from coord.recipes.config.model.type_info import declared_default, is_root_model
 from coord.recipes.config.model.values import COLLECTIONS, as_record, given_fields, secrets_in
-from coord.recipes.config.provenance import Place, Provenance
 from coord.recipes.config.reading.sources import Layers
+from coord.recipes.config.refusals.provenance import Place, Provenance
 
 _MASK: Final = "**********"
 """What pydantic writes in place of a secret, as in ``model_dump(mode="json")``."""

@@ -16,6 +16,7 @@ from typing import Any
 
 from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
+from coord.recipes.config.edits import without_paths
 from coord.recipes.config.model.aliases import named_path, respell, spellings_of
 from coord.recipes.config.model.nodes import Record, leaf_at
 from coord.recipes.config.model.paths import enclosing_paths, nest, parent_paths
@@ -24,7 +25,6 @@ from coord.recipes.config.reading.encoding import json_values
 from coord.recipes.config.reading.flattening import flatten
 from coord.recipes.config.reading.sources import Layers
 from coord.recipes.config.reading.unions import members_of
-from coord.recipes.config.update import without_paths
 
 
 def check_neighbors(layers: Layers, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Looks up fields in the JSON Schemas that processes have published. A malformed schema knows no fields."""
+"""Looks up fields in the published JSON Schemas. Nothing else follows their paths. A malformed one knows no fields."""
 
 from __future__ import annotations
 
@@ -7,13 +7,25 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import reduce
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Final
 
 from coord._core.model import KeyValue
 from coord.recipes._base.records import none_if_invalid
 
 type Published = Sequence[tuple[Any, Sequence[str]]]
 """Each schema, or None if it is missing, with the names of the processes that use it."""
+
+
+MAX_NAMES: Final = 5
+"""The number of processes that a message names."""
+
+
+def describe_processes(names: Sequence[str]) -> str:
+    """List the first few names."""
+    listed = ", ".join(sorted(names)[:MAX_NAMES])
+    if len(names) > MAX_NAMES:
+        return f"{listed} and {len(names) - MAX_NAMES} more"
+    return listed
 
 
 @none_if_invalid
