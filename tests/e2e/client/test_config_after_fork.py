@@ -162,11 +162,11 @@ def test_closing_just_after_the_first_read_stops_the_tasks_that_follow_it(in_chi
         closer = threading.Thread(target=config.close)
         start = client._background
 
-        def close_and_start(function, *, name):
+        def close_and_start(function, *, name, **options):
             if name.startswith("report"):
                 closer.start()
                 closer.join(0.3)
-            return start(function, name=name)
+            return start(function, name=name, **options)
 
         client._background = close_and_start
         config.after_fork()
@@ -180,10 +180,10 @@ def test_a_signal_handler_that_closes_during_the_first_use_leaves_nothing(in_chi
         signal.signal(signal.SIGUSR1, lambda *_: config.close())
         start = client._background
 
-        def signal_and_start(function, *, name):
+        def signal_and_start(function, *, name, **options):
             if name.startswith("report"):
                 signal.raise_signal(signal.SIGUSR1)
-            return start(function, name=name)
+            return start(function, name=name, **options)
 
         client._background = signal_and_start
         with contextlib.suppress(coord.errors.ClosedError):
