@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from coord._core.model import KeyValue
-from coord.recipes.config.schemas.published import has_secret, known_schema_at
+from coord.recipes.config.schemas.published import has_secret, is_nullable, known_schema_at, without_null
 
 SCHEMAS: Final = b"coord/config-schemas/"
 
@@ -97,6 +97,14 @@ class SchemaIndex:
         if known := self._known_fields(key):
             return has_secret(known)
         return key.startswith(with_secrets)
+
+    def is_optional(self, key: bytes) -> bool:
+        """Return whether a key is an entry of a map with secrets or may be None, so that a field below creates it."""
+        with suppress(*_MALFORMED):
+            parents = map(without_null, self._known_fields(key.rpartition(b"/")[0]))
+            is_entry = any(has_secret(parent.get("additionalProperties")) for parent in parents)
+            return is_entry or any(map(is_nullable, self._known_fields(key)))
+        return False
 
     def is_plain(self, key: bytes, text: str) -> bool:
         """Return whether the text is harmless: a number, a boolean or a member of an enumeration.

@@ -33,6 +33,7 @@ class SecretFields:
         self._keys = keys
         self._own_schema = own_schema
         self._published: list[KeyValue] | None = None
+        self._index = SchemaIndex()
         self._is_secret: Callable[[str], bool] | None = None
 
     async def read_with(self, retrier: Retrier, operations: tuple[Op, ...]) -> TxnResult:
@@ -60,6 +61,10 @@ class SecretFields:
         """Return the paths whose values are or contain a declared secret."""
         return set() if self._is_secret is None else set(filter(self._is_secret, paths))
 
+    def is_optional(self, path: str) -> bool:
+        """Return whether the section at a path exists only while one of its fields is stored."""
+        return self._index.is_optional(self._keys.field_key(path))
+
     def _learn(self, published: list[KeyValue]) -> None:
         if published == self._published:
             return
@@ -76,4 +81,5 @@ class SecretFields:
             return index.knows(key) and index.is_secret(key)
 
         self._is_secret = cache(is_secret) if schemas else None
+        self._index = index
         self._published = published

@@ -11,12 +11,15 @@ from tests.support.configs import run_once
 
 
 class Database(BaseModel):
+    host: str = "localhost"
     password: SecretStr = SecretStr("")
 
 
 class Settings(BaseModel):
     token: SecretStr = SecretStr("")
     db: Database = Database()
+    tenants: dict[str, Database] = {}
+    replica: Database | None = None
     workers: int = 4
 
 
@@ -84,6 +87,45 @@ def test_a_rollback_neither_restores_nor_deletes_a_secret(coord_client, coord_se
 
     assert "secrets are not rolled back: db/password, token" in result.err
     assert tool.stored().texts == {"token": "pear", "db/password": "fig", "workers": "8"}
+
+
+@pytest.mark.parametrize("model", [Settings, None])
+@pytest.mark.parametrize("section", ["tenants/acme", "replica"])
+def test_a_rollback_leaves_no_section_that_has_only_its_secret(coord_client, section, model):
+    run_once(coord_client, Settings)
+    config = coord_client.config("/app/", model)
+    good = config.update_stored({"workers": "8"})
+    added = {f"{section}/host": "db2", f"{section}/password": "plum", "workers": "9"}
+    config.update_stored(added)
+
+    with pytest.raises(coord.ConfigInvalid, match=f"--unset {section}`"):
+        config.rollback(good.revision)
+    assert config.stored().texts == added
+
+    config.update_stored({section: None})
+    config.rollback(good.revision)
+    assert config.stored().texts == {"workers": "8"}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "section", "hosts"),
+    [
+        ({"workers": "8"}, "db", {}),
+        ({"replica/host": "db1"}, "replica", {"replica/host": "db1"}),
+        ({"db": '{"host":"db1"}'}, "db", {"db/host": "db2"}),
+    ],
+    ids=["a section that always exists", "one that existed then", "one that the history does not have"],
+)
+def test_a_rollback_keeps_a_secret_in_a_section_that_remains(coord_client, earlier, section, hosts):
+    config = coord_client.config("/app/", Settings)
+    good = config.update_stored(earlier)
+    config.update_stored({section: None})
+    config.update_stored({f"{section}/host": "db2", f"{section}/password": "plum"})
+
+    config.rollback(good.revision)
+
+    texts = config.stored().texts
+    assert {path: text for path, text in texts.items() if "/" in path} == {**hosts, f"{section}/password": "plum"}
 
 
 def test_an_update_whose_response_is_lost_finds_its_entry(coord_client, coord_server):
