@@ -43,6 +43,7 @@ def test_apply_reads_a_document(piped, coord_client, content, words):
     [
         (b"\n", ["set", "/app/", "--stdin=password"], "is empty"),
         ("plum".encode("utf-16"), ["set", "/app/", "--stdin=password"], "not UTF-8"),
+        (b"plum\npear\n", ["set", "/app/", "--stdin=token", "--stdin=password"], "only one field"),
         (b"", ["apply", "/app/", "-"], "is empty"),
         (b"password: [plum", ["apply", "/app/", "-"], "<stdin>"),
     ],
