@@ -190,7 +190,9 @@ def test_one_rule_decides_what_a_value_replaces(
     declared = Field(default_factory=lambda _fields: copy.deepcopy(default)) if is_computed else default
     model = create_model("Settings", box=(aliased(kind) if has_alias else kind, declared))
 
-    meant = to_jsonable_python(default)
+    # A map gets no entries from a computed default.
+    drops_default = is_computed and name.startswith("map")
+    meant = {} if drops_default else to_jsonable_python(default)
     for path, value in filter(None, (lower, upper)):
         meant = laid_over(name, meant, path, value)
 
@@ -210,7 +212,29 @@ def test_one_rule_decides_what_a_value_replaces(
             assert "write each entry as box/NAME" in result.err
             assert not coord_client.config("/app/").stored().texts
             return
+        if drops_default and lower is None and path != "box":
+            assert "box would lose its default entries" in result.err
+            return
         assert result.code == 0, result.err
 
     with coord_client.config("/app/", model, file=file, env_prefix="WAYS_", report=False) as config:
         assert to_jsonable_python(config.current.box) == meant
+
+
+class Team(BaseModel):
+    users: dict[str, str] = {"tester": "admin"}
+
+
+@pytest.mark.parametrize("default", [{}, Field(default_factory=dict)])
+def test_apply_leaves_no_default_entry_in_a_map_inside_an_entry(coord_client, command, tmp_path, default):
+    model = create_model("Settings", teams=(dict[str, Team], default))
+    coord_client.config("/app/", model).open().close()
+    file = tmp_path / "app.yaml"
+
+    file.write_text("teams: {red: {users: {ann: reader}}}")
+    assert "assign {} to teams/red/users" in command("apply", "/app/", file).err
+
+    file.write_text("teams: {red: {users: {}, users/ann: reader}, blue: {users: {tester: reader}}}")
+    assert command("apply", "/app/", file).code == 0
+    with coord_client.config("/app/", model, report=False) as config:
+        assert config.current.teams == {"red": Team(users={"ann": "reader"}), "blue": Team(users={"tester": "reader"})}

@@ -15,7 +15,7 @@ from coord.recipes.config.refusals.copied_secrets import check_copied_secrets, c
 from coord.recipes.config.refusals.copied_settings import check_copied_settings
 from coord.recipes.config.refusals.neighbors import check_neighbors
 from coord.recipes.config.refusals.raw_values import check_spellings, check_texts, has_aliases
-from coord.recipes.config.refusals.sections import check_own_sources, check_requirements
+from coord.recipes.config.refusals.sections import check_requirements, check_sections
 from coord.recipes.config.schemas.published import Published
 
 type Seen = tuple[Texts, Any]
@@ -42,7 +42,7 @@ def check_write(
         check_neighbors(layers, before, requested)
 
     layers.check(before, after, requested or {})
-    check_own_sources(layers, before, after)
+    check_sections(layers, before, after)
 
 
 def check_published(changes: Mapping[str, str | None], stored: Texts, published: Published) -> list[str]:

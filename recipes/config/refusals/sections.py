@@ -11,7 +11,7 @@ from typing import Any
 from coord.errors import ConfigInvalid
 from coord.recipes._base.records import none_if_invalid
 from coord.recipes.config.keys import Texts
-from coord.recipes.config.model.paths import enclosing_paths
+from coord.recipes.config.model.paths import enclosing_paths, parent_paths
 from coord.recipes.config.model.values import given_paths
 from coord.recipes.config.reading.own_sources import describe_own_entries
 from coord.recipes.config.reading.section_defaults import describe_unclear
@@ -35,8 +35,8 @@ def check_requirements(before: Texts, after: Texts, published: Published) -> Non
             raise ConfigInvalid(f"{problem} (for {describe_processes(names)})")
 
 
-def check_own_sources(layers: Layers, before: Texts, after: Texts) -> None:
-    """Like `check_requirements`, for a writer that has a settings class as its model."""
+def check_sections(layers: Layers, before: Texts, after: Texts) -> None:
+    """Like `check_requirements`, with the writer's own model."""
     is_at_risk = before != after and has_section_limits(layers)
     if is_at_risk and (problem := _new_problem(lasting_schema_of(layers), before, after)):
         raise ConfigInvalid(problem)
@@ -51,6 +51,9 @@ def would_extend(path: str, mapping: Mapping[Any, Any], schemas: Iterable[Any]) 
 def _keeps_entries(schema: Any, path: str, mapping: Mapping[Any, Any]) -> bool:
     named = path_with_names(schema, path)
     digests = {*schema.get("x-filled", {}).get(named, ()), *schema.get("x-own", {}).get(named, ())}
+    for dropped in schema.get("x-dropped", ()):
+        if _matches(named or path, dropped["path"]) and not _is_filled(schema, named or path):
+            digests.update(dropped["entries"])
     inherited = schema.get("x-inherited", {}).get(named, ())
     if not digests and not inherited:
         return False
@@ -65,7 +68,7 @@ def _keeps_entries(schema: Any, path: str, mapping: Mapping[Any, Any]) -> bool:
 
 @none_if_invalid
 def _new_problem(schema: Any, before: Texts, after: Texts) -> str | None:
-    if schema.keys().isdisjoint(("x-required", "x-unclear", "x-own")):
+    if schema.keys().isdisjoint(("x-required", "x-unclear", "x-own", "x-dropped")):
         return None
     old = _Stored(before, schema)
     new = _Stored(after, schema)
@@ -82,7 +85,29 @@ def _new_problem(schema: Any, before: Texts, after: Texts) -> str | None:
         is_changed = old.object_at(section) != new.object_at(section)
         if is_changed and new.object_at(section) is not None and set(digests) - new.digests_in(section):
             return describe_own_entries(section)
+
+    for dropped in schema.get("x-dropped", ()):
+        if "unless_split" in dropped and new.object_at(dropped["unless_split"]) is None:
+            continue
+        begun = new.partial_maps(dropped["path"]) - old.partial_maps(dropped["path"])
+        if any(set(dropped["entries"]) - new.digests_in(path) and not _is_filled(schema, path) for path in begun):
+            path = dropped["path"]  # it does not have the key of an entry, which may be a secret
+            return (
+                f"{path} would lose its default entries if only single entries were stored; assign the whole map, "
+                f"or assign {{}} to {path} as well if the other entries are to go"
+            )
     return None
+
+
+def _matches(path: str, pattern: str) -> bool:
+    names, wanted = path.split("/"), pattern.split("/")
+    return len(names) == len(wanted) and all(word in (name, "*") for name, word in zip(names, wanted, strict=True))
+
+
+def _is_filled(schema: Any, path: str) -> bool:
+    """Return whether a lower source, or the default of the map around it, gives a value to a path in an entry."""
+    filled = schema.get("x-filled", {})
+    return any(entry_digest(path.removeprefix(above + "/")) in filled.get(above, ()) for above in parent_paths(path))
 
 
 class _Stored:
@@ -106,6 +131,10 @@ class _Stored:
         """Return the digests of the names that a section lacks, if only a part of it is stored."""
         is_whole = section in self._values and not self.fields_of(section)
         return set() if is_whole or not self.has_section(section) else set(digests) - self.digests_in(section)
+
+    def partial_maps(self, pattern: str) -> set[str]:
+        """Return the paths that match a pattern, and of which only single entries are stored."""
+        return {path for path in self.paths - self._values.keys() if _matches(path, pattern)}
 
     def object_at(self, section: str) -> dict[str, Any] | None:
         """Return the object as which a section is stored, or None."""

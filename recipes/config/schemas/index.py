@@ -19,7 +19,7 @@ LASTING_SECRETS: Final = "secrets-"
 """How the name of a schema begins if it has only the secret fields of a model, and no lease."""
 
 _NOT_ABOUT_SECRETS: Final = frozenset(
-    {"description", "required", "x-types", "x-filled", "x-inherited", "x-unclear", "x-own", "x-flags"}
+    {"description", "required", "x-types", "x-filled", "x-inherited", "x-dropped", "x-unclear", "x-own", "x-flags"}
 )
 _HISTORY: Final = b"coord/config/"
 _MAX_SCHEMAS: Final = 1000

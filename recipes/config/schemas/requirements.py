@@ -8,6 +8,9 @@ They depend on the other sources of the process, and not only on its model. Thes
 - ``x-filled`` has, for the path of a map, the digests of the paths that it has without any stored value.
 - ``x-own`` has the same for the sources of a settings class, which a stored map cannot replace.
 - ``x-inherited`` has, for the path of a map, the paths that a section in one of its entries gets from its default.
+- ``x-dropped`` lists the maps that can lose their default entries if single ones are stored; see
+  reading/section_defaults.py. Each has its ``path``, in which ``*`` is any entry, and the digests of its ``entries``.
+  If it has ``unless_split``, it keeps them as long as the map at that path is not stored as a whole.
 - ``x-flags`` has the digests of the paths that a file makes booleans, if there is no model.
 """
 
@@ -15,12 +18,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import Any
 
 from coord.recipes.config.model.nodes import Record, models_in, sections_of
 from coord.recipes.config.model.paths import enclosing_paths, parent_paths
 from coord.recipes.config.model.values import given_fields, given_paths
 from coord.recipes.config.reading.own_sources import OwnSources, has_own_sources
-from coord.recipes.config.reading.section_defaults import default_of, lookup_in, unclear_names
+from coord.recipes.config.reading.section_defaults import default_of, filled_maps, lookup_in, unclear_names
 from coord.recipes.config.reading.sources import Layers
 from coord.recipes.config.schemas.json_schema import JsonSchema, json_schema_of
 from coord.recipes.config.schemas.published import (
@@ -43,11 +47,11 @@ def requirements_of(layers: Layers, described: JsonSchema) -> JsonSchema:
 
 
 def has_section_limits(layers: Layers) -> bool:
-    """Return whether a settings class in the model restricts what may be stored in a section."""
-    if not has_own_sources(layers.schema):
+    """Return whether a default, or a settings class in the model, restricts what may be stored in a section."""
+    if not layers.can_conflict and not has_own_sources(layers.schema):
         return False
     needs = _Needs(layers)
-    return any(needs.unclear()) or any(needs.own_entries())
+    return any(needs.unclear()) or any(needs.own_entries()) or any(needs.dropped())
 
 
 class _Needs:
@@ -64,6 +68,7 @@ class _Needs:
         return {
             "x-filled": dict(self.filled()),
             "x-inherited": dict(self.inherited()),
+            "x-dropped": list(self.dropped()),
             "x-unclear": dict(self.unclear()),
             "x-own": dict(self.own_entries()),
         }
@@ -87,6 +92,23 @@ class _Needs:
                 sections = [name for name, inner in sections_of(entry) if models_in(inner)]
                 if paths := [f"{name}/{field}" for name in sections for field in given_fields(default_of(name, entry))]:
                     yield path, paths
+
+    def dropped(self) -> Iterator[JsonSchema]:
+        """Yield the maps whose default does not apply below single entries, as ``x-dropped`` has them."""
+
+        def describe(path: str, default: Any) -> JsonSchema:
+            return {"path": path, "entries": sorted(entry_digest(str(name)) for name in default)}
+
+        for path, node in sections_of(self._schema):
+            for below, default in filled_maps(path, self._schema).items() if node.derive else ():
+                if below not in self._set_paths and not self._own.values_at(below):
+                    yield describe(below, default)
+
+            if isinstance(node, Record) and isinstance(entry := node.entries, Record):
+                is_whole = path in self._values or (node.default is not None and not node.derive)
+                for section, _ in sections_of(entry):
+                    for below, default in filled_maps(section, entry).items():
+                        yield describe(f"{path}/*/{below}", default) | ({} if is_whole else {"unless_split": path})
 
     def required(self, described: JsonSchema, record: Record, section: str) -> Iterator[str]:
         """Yield the required paths in a nested model. The entries of maps are not searched."""

@@ -1,10 +1,13 @@
 """What an earlier release has stored and read still opens. A write that would give the same state may be refused."""
 
 from datetime import time
+from functools import reduce
+from operator import getitem
 from typing import Any, Literal, Self
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr, create_model, model_validator
+from pydantic_core import to_jsonable_python
 from pydantic_settings import BaseSettings
 
 from coord.errors import ConfigInvalid, UsageError
@@ -100,6 +103,59 @@ def test_a_map_that_a_variable_extends_opens_but_is_not_written(coord_client, mo
 
     assert read(coord_client, Settings, {"admins": '{"cat":2}'}).admins == {"ann": 1, "cat": 2}
     assert writer.update({"level": 1}).new.level == 1
+
+
+class Team(BaseModel):
+    users: dict[str, str] = {"tester": "admin"}
+
+
+class Login(BaseModel):
+    users: dict[str, str] = {}
+
+
+def computed(default):
+    return Field(default_factory=lambda _fields: default)
+
+
+@pytest.mark.parametrize(
+    ("kind", "default", "path"),
+    [
+        (dict[str, str], computed({"tester": "admin"}), "box"),
+        (dict[str, str] | int, computed({"tester": "admin"}), "box"),
+        (Login, computed(Login(users={"tester": "admin"})), "box/users"),
+        (dict[str, Team], {}, "box/red/users"),
+    ],
+)
+def test_a_map_that_was_replaced_by_single_entries_does_not_regain_its_default(coord_client, kind, default, path):
+    model = create_model("Settings", box=(kind, default))
+    writer = coord_client.config("/app/", model)
+    with pytest.raises(ConfigInvalid, match="would lose its default entries"):
+        writer.update_stored({f"{path}/ann": "reader"})
+
+    def users(settings):
+        return reduce(getitem, path.split("/"), to_jsonable_python(settings))
+
+    assert users(read(coord_client, model, {f"{path}/ann": "reader"})) == {"ann": "reader"}
+    assert users(writer.update_stored({f"{path}/bob": "reader"}).new) == {"ann": "reader", "bob": "reader"}
+
+    writer.update_stored({path: None})
+    assert users(writer.update_stored({path: "{}", f"{path}/cat": "reader"}).new) == {"cat": "reader"}
+
+
+def test_an_entry_extends_the_default_in_an_entry_unless_the_outer_map_is_stored_whole(coord_client):
+    writer = coord_client.config("/app/", create_model("Settings", box=(dict[str, Team], Field(default_factory=dict))))
+    assert writer.update({"box/red/users/ann": "reader"}).new.box["red"].users == {"tester": "admin", "ann": "reader"}
+
+    writer.update({"box": {}})
+    with pytest.raises(ConfigInvalid, match="would lose its default entries"):
+        writer.update({"box/red/users/ann": "reader"})
+
+
+def test_an_entry_extends_the_map_that_a_lower_source_has_in_an_entry(coord_client):
+    model = create_model("Settings", box=(dict[str, Team], {}))
+    writer = coord_client.config("/app/", model, defaults={"box": {"red": {"users": {"ann": "reader"}}}})
+
+    assert writer.update({"box/red/users/bob": "reader"}).new.box["red"].users == {"ann": "reader", "bob": "reader"}
 
 
 def test_a_number_is_still_a_time(coord_client):
