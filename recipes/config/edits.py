@@ -95,12 +95,21 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
         if not isinstance(value, Default):
             # A field keeps its spelling, so that applying the file from which it came overwrites it again.
             key = next((spelling for spelling in spellings_of(schema, path) if spelling in in_use), path)
-            leaf = leaf_at(schema, path)
-            after[key] = encode(value, leaf if has_model(schema) else replace(leaf, text=True), path)
+            after[key] = _text_for(value, path, texts.get(key), schema)
 
     clear_above(after, paths)
     _remove_emptied_sections(after, paths, texts, schema)
     return after
+
+
+def _text_for(value: Any, path: str, stored: str | None, schema: Record) -> str:
+    """Encode a value. A writer without a model adds no quotes, but keeps those that a field without a type has."""
+    leaf = leaf_at(schema, path)
+    if has_model(schema):
+        return encode(value, leaf, path)
+    if leaf.like is None and stored is not None and type(value) is str and json_or_text(stored) == value:
+        return stored
+    return encode(value, replace(leaf, text=True), path)
 
 
 def _paths_in_use(texts: Mapping[str, str], paths: Collection[str]) -> set[str]:

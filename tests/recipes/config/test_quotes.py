@@ -27,3 +27,12 @@ def test_a_default_gives_that_type(coord_client):
 
     with coord_client.config("/app/", Settings) as application:
         assert application.current.phrase == "1.10"
+
+
+def test_a_string_that_is_stored_with_quotes_can_be_assigned_again(coord_client):
+    coord_client.put("/app/phrase", '"1.10"')
+
+    change = coord_client.config("/app/").update(lambda current: {**current, "workers": 8})
+
+    assert change.fields == ("workers",)
+    assert change.new == {"phrase": "1.10", "workers": 8}
