@@ -2,6 +2,7 @@
 
 from datetime import time
 from functools import reduce
+from ipaddress import IPv4Address
 from operator import getitem
 from typing import Any, Literal, Self
 
@@ -162,6 +163,12 @@ def test_a_number_is_still_a_time(coord_client):
     model = create_model("Settings", hours=(list[time], []))
 
     assert read(coord_client, model, {"hours": "[3600]"}).hours[0].hour == 1
+
+
+def test_a_number_is_still_an_address(coord_client):
+    model = create_model("Settings", peers=(list[IPv4Address], []))
+
+    assert read(coord_client, model, {"peers": "[2130706433]"}).peers == [IPv4Address("127.0.0.1")]
 
 
 def test_text_without_a_type_is_never_invalid(coord_client):
