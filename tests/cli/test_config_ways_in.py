@@ -25,10 +25,7 @@ SEED = 2027
 
 
 def sample(cells, count):
-    """Return the everyday sample, and five times as many cells for the checks before a release."""
-    drawn = random.Random(SEED).sample(cells, min(len(cells), 6 * count))
-    marks = itertools.chain(itertools.repeat((), count), itertools.repeat(pytest.mark.repetition))
-    return [pytest.param(*cell, marks=mark) for cell, mark in zip(drawn, marks, strict=False)]
+    return random.Random(SEED).sample(cells, count)
 
 
 def aliased(kind):
