@@ -10,6 +10,7 @@ takes over when the first closes. `Check` is a health check that blocks until th
 `drain=0` skips the wait for clients when an instance leaves.
 """
 
+import asyncio
 import os
 import queue
 import signal
@@ -28,6 +29,7 @@ from coord._system import listening as system
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry import listening
 from coord.recipes.registry.instance import parse_instance
+from coord.recipes.registry.serving import AsyncServing
 from coord.testing.server import FaultyServer
 from tests.support.waiting import PATIENCE, until
 
@@ -479,6 +481,28 @@ def test_a_server_is_deregistered_while_its_port_is_closed(coord_client):
             with socket.create_server(address):
                 (instance,) = until(lambda: coord_client.instances("orders"), "it is registered again")
                 assert instance.weight == 2
+
+
+@pytest.mark.linux
+async def test_a_worker_that_stops_just_after_closing_its_port_leaves_the_registration_behind(monkeypatch):
+    """With --max-requests, a uvicorn worker under gunicorn closes its socket, and ends the lifespan a moment later."""
+    handing_over = asyncio.Event()
+
+    async def pause_until_stopped(*_):
+        if not handing_over.is_set():
+            handing_over.set()
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(listening.GunicornMaster, "listening", True)
+    monkeypatch.setattr(AsyncServing, "_pause", pause_until_stopped)
+    async with coord.aio.connect("memory://") as client, client.discover("recycled") as view:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            async with client.serving("recycled", f"127.0.0.1:{server.getsockname()[1]}", ttl=600):
+                await view.pick(timeout=PATIENCE)
+                server.close()
+                await asyncio.wait_for(handing_over.wait(), PATIENCE)
+
+        assert await client.instances("recycled")
 
 
 def test_a_check_that_returns_a_number_is_a_failure(port, coord_client):
