@@ -16,6 +16,7 @@ from coord._core.model import KeyValue
 from coord._core.route import shard_hash
 from coord.errors import CoordError, NotOwner, ShardLost
 from coord.recipes.registry.instance import parse_instance
+from coord.recipes.registry.listening import GunicornMaster
 from tests.support.waiting import PATIENCE, until
 
 
@@ -187,6 +188,17 @@ def test_serving_keeps_an_update_until_it_is_registered(coord_client, view):
         assert [(one.weight, one.metadata) for one in coord_client.instances("s")] == [(3, {"v": "2"})]
         assert not serving.out_of_rotation
     assert serving.out_of_rotation
+
+
+def test_a_registration_that_is_left_for_the_next_worker_announces_no_shards(monkeypatch, coord_client, view):
+    """Their requests would wait at gunicorn's port until that worker has started, although others own the shards."""
+    monkeypatch.setattr(GunicornMaster, "listening", True)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        with coord_client.serving("s", address, id="a", shards=4, ttl=600):
+            until(lambda: owners(view) == {"a": 4}, "it owns all shards")
+
+    assert [instance.shards for instance in coord_client.instances("s")] == [()]
 
 
 SLOW_RELEASE = """
