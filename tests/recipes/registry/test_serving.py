@@ -494,6 +494,7 @@ async def test_a_worker_that_stops_just_after_closing_its_port_leaves_the_regist
             await asyncio.Event().wait()
 
     monkeypatch.setattr(listening.GunicornMaster, "listening", True)
+    monkeypatch.setattr("coord.recipes.registry.serving.HANDOVER_SECONDS", PATIENCE)
     monkeypatch.setattr(AsyncServing, "_pause", pause_until_stopped)
     async with coord.aio.connect("memory://") as client, client.discover("recycled") as view:
         with socket.create_server(("127.0.0.1", 0)) as server:

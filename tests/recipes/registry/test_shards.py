@@ -193,6 +193,7 @@ def test_serving_keeps_an_update_until_it_is_registered(coord_client, view):
 def test_a_registration_that_is_left_for_the_next_worker_announces_no_shards(monkeypatch, coord_client, view):
     """Their requests would wait at gunicorn's port until that worker has started, although others own the shards."""
     monkeypatch.setattr(GunicornMaster, "listening", True)
+    monkeypatch.setattr("coord.recipes._blocking.registry.serving.HANDOVER_SECONDS", PATIENCE)
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         with coord_client.serving("s", address, id="a", shards=4, ttl=600):
