@@ -16,7 +16,7 @@ PROGRAM = """
 import asyncio, signal, sys
 import coord
 
-endpoint, ttl, timeout = sys.argv[1:]
+endpoint, ttl, timeout, cancelled = sys.argv[1:]
 
 class Consumer:
     offset = 7
@@ -27,7 +27,7 @@ class Consumer:
 
     async def stop(self):
         # The worst case: the cleanup is still running when coord cancels the function.
-        while not self.function.cancelling():
+        while cancelled == "True" and not self.function.cancelling():
             await asyncio.sleep(0.01)
         await asyncio.sleep(0.05)
         print("stopped")
@@ -61,9 +61,11 @@ TERM = ["started", "stopped", "ended"]
 """What a term must print. The function ends last, because the process then resigns, or is elected again."""
 
 
-def start_candidate(server: ServerProcess, *, ttl: float = NEVER, timeout: float = NEVER) -> Subprocess:
+def start_candidate(
+    server: ServerProcess, *, ttl: float = NEVER, timeout: float = NEVER, cancelled: bool = True
+) -> Subprocess:
     program = PROGRAM.format(example=example("reference/elections.md", "async def consume"))
-    arguments = server.endpoint, str(ttl), str(timeout)
+    arguments = server.endpoint, str(ttl), str(timeout), str(cancelled)
     return Subprocess(sys.executable, "-u", "-c", program, *arguments, stdout_only=True)
 
 
@@ -78,9 +80,9 @@ def until_second_term(candidate: Subprocess) -> list[str]:
 
 
 def test_a_write_reveals_a_revocation(fresh_server: Callable[[], ServerProcess]) -> None:
-    """No renewal is due, so `leader.put()` is the first to notice."""
+    """No renewal is due, so `leader.put()` is the first to notice. No cancellation follows its error."""
     server = fresh_server()
-    with start_candidate(server) as candidate, coord.connect(server.endpoint) as operator:
+    with start_candidate(server, cancelled=False) as candidate, coord.connect(server.endpoint) as operator:
         wait_for_offset(operator)
         (leader_key,) = operator.range("consumer/", prefix=True).items
         operator.lease.revoke(leader_key.lease)
