@@ -190,7 +190,9 @@ def test_queue_discard(cli, endpoint, prefix):
     """Two puts with one unique key make one job. It is discarded, and the unknown ID beside it makes the
     command fail.
     """
-    first, second = (cli("queue", "put", "mail", "x", "--unique-key", "k").out.strip() for _ in range(2))
+    put = "queue", "put", "mail", "x", "--unique-key", "k"
+    assert "--no-rerun" in cli(*put).err
+    first, second = (cli(*put, choice).out.strip() for choice in ("--rerun", "--no-rerun"))
     assert first == second
     result = cli("queue", "discard", "mail", first, "unknown")
     assert result.code == 1
