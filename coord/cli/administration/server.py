@@ -46,7 +46,7 @@ def _run_proxy(command: Command, context: click.Context) -> None:
     """
     root = context.find_root()
     moved = [
-        f"--{name.replace('_', '-')}={value}"
+        f"--{name.replace('_', '-')}={','.join(value) if name == 'endpoints' else value}"
         for name, value in root.params.items()
         if root.get_parameter_source(name) is ParameterSource.COMMANDLINE
     ]
