@@ -28,7 +28,7 @@ serve = process.serve
 def serve_at_a_free_port(config):
     config.listen_client_urls = [sys.argv[1]]
     config.advertise_client_urls = [sys.argv[1]]
-    return serve(config, watchdog=lambda _: os.kill(os.getpid(), signal.SIGKILL))
+    return serve(config, watchdog=lambda: os.kill(os.getpid(), signal.SIGKILL))
 
 process.serve = serve_at_a_free_port
 main.run(sys.argv[2:])
