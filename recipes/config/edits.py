@@ -11,7 +11,7 @@ from coord._core.model import Default
 from coord.errors import UsageError
 from coord.recipes.config.keys import changed_fields
 from coord.recipes.config.model.aliases import named_path, spellings_of
-from coord.recipes.config.model.nodes import Record, find_field, has_model, leaf_at
+from coord.recipes.config.model.nodes import Record, find_field, has_model, is_nested_model, leaf_at
 from coord.recipes.config.model.paths import enclosing_paths, join_path, parent_paths
 from coord.recipes.config.model.values import as_record, copy_for_comparison, value_at
 from coord.recipes.config.reading.encoding import encode, json_values
@@ -127,7 +127,7 @@ def _remove_emptied_sections(
     """Remove the stored objects that have lost their last field to `paths`, because they would hide a default."""
 
     def is_section(path: str) -> bool:
-        return _is_empty_model({}, named_path(schema, path), schema)
+        return is_nested_model(find_field(schema, named_path(schema, path)))
 
     def is_needless(path: str) -> bool:
         """Without keys below it or a default, only the empty object makes a section exist."""
@@ -151,8 +151,7 @@ def _remove_emptied_sections(
 
 def _is_empty_model(value: Any, path: str, schema: Record) -> bool:
     """Return whether a change names a nested model, but none of its fields."""
-    node = find_field(schema, path)
-    return isinstance(node, Record) and not node.is_map and value == {}
+    return is_nested_model(find_field(schema, path)) and value == {}
 
 
 def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
