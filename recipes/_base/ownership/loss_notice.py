@@ -2,7 +2,7 @@
 
 A notice is a cancellation, or an error that the block's own call of its guard has raised. There are three rules:
 
-1. Only one notice is under way at a time, because a second one would interrupt the cleanup.
+1. Only one notice is in progress at a time, because a second one would interrupt the cleanup.
 2. Once the block has discarded a notice, it is cancelled again. It may have swallowed the notice, or caught an error
    that a failing cleanup has raised in its place.
 3. A block that has stored a cancellation, or the error that replaced it, cannot be told from one whose tasks are
@@ -23,7 +23,7 @@ CHECK_SECONDS: Final = 0.25
 """How often to check whether the block has discarded its notice."""
 
 RECANCEL_SECONDS: Final = 60.0
-"""How long a notice counts as under way. It is long, because the next cancellation also interrupts a cleanup."""
+"""How long a notice counts as in progress. It is long, because the next cancellation also interrupts a cleanup."""
 
 
 class LossNotice:
@@ -50,7 +50,7 @@ class LossNotice:
             self._overdue_at = self._loop.time() + RECANCEL_SECONDS
 
     def insist(self) -> None:
-        """Make sure that a notice is under way, from now until the block ends."""
+        """Make sure that a notice is in progress, from now until the block ends."""
         self.is_due = True
         self._check()
 
@@ -60,8 +60,8 @@ class LossNotice:
             self._loop.call_later(CHECK_SECONDS, call_weakly, weakref.ref(self), LossNotice._check)
 
     def _notify(self) -> None:
-        """Cancel the block, unless a notice is under way."""
-        if self._is_under_way():
+        """Cancel the block, unless a notice is in progress."""
+        if self._is_in_progress():
             return
 
         self._overdue_at = self._loop.time() + RECANCEL_SECONDS
@@ -69,7 +69,7 @@ class LossNotice:
             self._task.uncancel()  # the block's end takes back only one
         self.has_cancelled = True
 
-    def _is_under_way(self) -> bool:
+    def _is_in_progress(self) -> bool:
         if self._loop.time() >= self._overdue_at:
             return False
         if self._error is not None and self._error() is not None and cancellation.errors_in_hand(self._task):
