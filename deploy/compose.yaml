@@ -12,6 +12,7 @@ x-container: &container
   stop_grace_period: 30s
 
 x-cluster: &cluster
+  ETCD_INSECURE: "true" # every container in this network, and every user of this host, has full access
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_INITIAL_CLUSTER: coord1=http://coord1:2380,coord2=http://coord2:2380,coord3=http://coord3:2380
 

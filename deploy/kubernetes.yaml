@@ -102,6 +102,8 @@ spec:
               value: coord-members.$(NAMESPACE).svc.cluster.local
             - name: ETCD_ADVERTISE_CLIENT_URLS
               value: http://$(ETCD_NAME).$(DOMAIN):2379
+            - name: ETCD_INSECURE # only the network policy protects the members
+              value: "true"
             - name: ETCD_LISTEN_PEER_URLS
               value: http://0.0.0.0:2380
             - name: ETCD_INITIAL_ADVERTISE_PEER_URLS

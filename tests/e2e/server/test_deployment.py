@@ -55,6 +55,7 @@ COPIED = {target: str(ROOT / source) for source, target in (line.split()[-2:] fo
 ENTRYPOINT = [COPIED.get(word, str(word)) for word in json.loads(*instructions("ENTRYPOINT"))]
 COMMAND = ENTRYPOINT + json.loads(*instructions("CMD"))
 VARIABLES = {name: value for name, value in assignments(instructions("ENV")).items() if name != "PATH"}
+DOCUMENTED = VARIABLES | assignments(re.findall(r" -e (\S+)", code_blocks("deployment.md", "Docker")[0]))
 HEALTH_CHECK = json.loads(instructions("HEALTHCHECK")[0].partition(" CMD ")[2])
 USER = int(instructions("USER")[0].partition(":")[0])
 
@@ -69,7 +70,7 @@ def is_healthy(container: Container) -> bool:
     return container.run(*HEALTH_CHECK).returncode == 0
 
 
-def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
+def test_the_image_serves_as_documented_without_privileges(host: Host) -> None:
     """Runs the Dockerfile's default command as its ordinary user, with only the volume writable."""
     mounts = {path: host.volume("data") for path in instructions("VOLUME")}
 
@@ -79,8 +80,13 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     assert shell.wait_for_exit() == 0
     assert shell.text.split() == ["process", "1", str(USER), "CapEff:", "0" * 16]
 
+    # Without the guide's variable, the server would be open to the network unasked.
+    unasked = host.start("unasked", COMMAND, VARIABLES, mounts, USER)
+    assert unasked.wait_for_exit(PATIENCE) == 1
+    assert "ETCD_INSECURE=true" in unasked.text
+
     # The image's default command serves clients, but refuses a request from a web page.
-    server = host.start("coord", COMMAND, VARIABLES, mounts, USER)
+    server = host.start("coord", COMMAND, DOCUMENTED, mounts, USER)
     server.wait_for(SERVING, PATIENCE)
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
     assert server.run("coord", "put", "key", "value", "--command-timeout=60").stdout == "OK\n"
@@ -104,7 +110,7 @@ def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source
     else:
         variables = {variable(name): value for name, value in settings.items()}
 
-    server = host.start("coord", COMMAND + flags, VARIABLES | variables, {"/var/lib/coord": host.volume("data")}, USER)
+    server = host.start("coord", COMMAND + flags, DOCUMENTED | variables, {"/var/lib/coord": host.volume("data")}, USER)
 
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
     members = server.run("coord", "member", "list", "--endpoints=http://coord:2379", "--command-timeout=60")
@@ -115,7 +121,7 @@ def test_a_setting_replaces_only_its_own_default_in_the_image(host: Host, source
 def test_the_image_advertises_the_port_that_it_listens_on_and_ignores_empty_variables(host: Host) -> None:
     """Only the port to listen on is changed, so the advertised URL has to follow it. ETCD_CORS is set but empty."""
     command = [*COMMAND, "--listen-client-urls", "http://0.0.0.0:4001"]
-    server = host.start("coord", command, VARIABLES | {"ETCD_CORS": ""}, {"/var/lib/coord": host.volume("data")}, USER)
+    server = host.start("coord", command, DOCUMENTED | {"ETCD_CORS": ""}, {"/var/lib/coord": host.volume("data")}, USER)
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
     members = server.run("coord", "member", "list", "--endpoints=http://coord:4001", "--command-timeout=60")
     assert "http://127.0.0.1:4001" in members.stdout
@@ -159,7 +165,7 @@ with coord.connect(timeout=60) as client:
 def test_backups_and_recovery_from_a_full_quota_work_as_documented(host: Host) -> None:
     """A server with the guide's backup flags and a quota of 2 MB is filled until it refuses writes."""
     [command] = documented("backups.md", "Schedule backups")
-    variables = VARIABLES | {"ETCD_QUOTA_BACKEND_BYTES": "2000000"}
+    variables = DOCUMENTED | {"ETCD_QUOTA_BACKEND_BYTES": "2000000"}
     mounts = {"/var/lib/coord": host.volume("data")}
     server = host.start("coord", ENTRYPOINT + shlex.split(command)[1:], variables, mounts, USER)
     server.wait_for("saved a backup", PATIENCE)

@@ -72,7 +72,7 @@ class Site:
 
     def _start_member(self, name: str) -> Container:
         command = [
-            *("coord", "server", f"--name={name}", "--data-dir=/var/lib/coord/data"),
+            *("coord", "server", f"--name={name}", "--data-dir=/var/lib/coord/data", "--insecure"),
             *("--listen-client-urls=http://0.0.0.0:2379", f"--advertise-client-urls=http://{name}:2379"),
             *("--listen-peer-urls=http://0.0.0.0:2380", f"--initial-advertise-peer-urls=http://{name}:2380"),
             "--initial-cluster=" + ",".join(f"{peer}=http://{peer}:2380" for peer in NAMES),
