@@ -22,6 +22,7 @@ except ImportError as error:
 
 REPLACE_KEYS: Final = 'follow "Replace all keys" in the guide "Maintaining a secure cluster"'
 
+_COPIES: Final = "certificates"
 _CA_LIFETIME: Final = timedelta(days=3650)
 _LIFETIME: Final = timedelta(days=1825)
 _CLOCK_SKEW: Final = timedelta(hours=1)
@@ -35,8 +36,8 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def create_ca(ca: Path) -> None:
-    """Create the self-signed certificate of a certificate authority, and its key unless that exists."""
-    key = _own_key(ca)
+    """Create the key and the self-signed certificate of a certificate authority."""
+    key = _new_key()
     subject = _name(f"coord {ca.name}")
     now = datetime.now(UTC)
 
@@ -55,11 +56,12 @@ def create_ca(ca: Path) -> None:
         .sign(key, hashes.SHA256())
     )
 
+    _write_key(ca, key)
     write_private(ca.with_suffix(".crt"), certificate.public_bytes(_PEM))
 
 
 def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) -> None:
-    """Create a client certificate for `owner`, and a key unless it has one.
+    """Create a key and a client certificate for `owner`.
 
     With `hosts`, the certificate is also valid for a server with these names or addresses.
     """
@@ -74,11 +76,11 @@ def issue(ca: Path, owner: Path, common_name: str, hosts: Sequence[str] = ()) ->
         extensions.append(x509.SubjectAlternativeName(map(general_name, hosts)))
     extensions.append(x509.ExtendedKeyUsage(purposes))
 
-    _sign(ca, owner, subject=_name(common_name), key=_own_key(owner).public_key(), extensions=extensions)
+    _sign(ca, owner, subject=_name(common_name), extensions=extensions)
 
 
 def renew(ca: Path, owner: Path) -> datetime:
-    """Sign the owner's certificate again, with the same key and extensions, and return its new expiry time."""
+    """Replace the owner's key and certificate, keeping the names and purposes. Return the new expiry time."""
     old = _read_certificate(owner)
     issuer = _read_certificate(ca)
     try:
@@ -87,7 +89,7 @@ def renew(ca: Path, owner: Path) -> datetime:
         raise UsageError(f"{owner}.crt was not issued by {ca}.crt; to change the CA, {REPLACE_KEYS}") from error
 
     extensions = [extension.value for extension in old.extensions]
-    return _sign(ca, owner, subject=old.subject, key=old.public_key(), extensions=extensions)
+    return _sign(ca, owner, subject=old.subject, extensions=extensions)
 
 
 def valid_until(owner: Path) -> datetime:
@@ -95,18 +97,29 @@ def valid_until(owner: Path) -> datetime:
     return _read_certificate(owner).not_valid_after_utc
 
 
-def _sign(ca: Path, owner: Path, subject: x509.Name, key: Any, extensions: Iterable[x509.ExtensionType]) -> datetime:
-    """Write the owner's certificate for a public key, signed by the CA. Return its expiry time."""
+def forget_expired(ca: Path) -> None:
+    """Delete the copies of those certificates that no longer need to be revoked."""
+    for copy in ca.with_name(_COPIES).glob("*.crt"):
+        if valid_until(copy) < datetime.now(UTC):
+            copy.unlink()
+
+
+def _sign(ca: Path, owner: Path, subject: x509.Name, extensions: Iterable[x509.ExtensionType]) -> datetime:
+    """Write a new key for the owner, and its certificate, signed by the CA. Return its expiry time.
+
+    No key gets a second certificate, so revoking one certificate makes its key useless.
+    """
     issuer = _read_certificate(ca)
     now = datetime.now(UTC)
     expiry = min(now + _LIFETIME, issuer.not_valid_after_utc)  # so that the warnings about expiry cover the CA too
     if expiry < now:
         raise UsageError(f"{ca}.crt has expired; {REPLACE_KEYS}")
 
+    key = _new_key()
     builder = x509.CertificateBuilder(
         issuer_name=issuer.subject,
         subject_name=subject,
-        public_key=key,
+        public_key=key.public_key(),
         serial_number=x509.random_serial_number(),
         not_valid_before=now - _CLOCK_SKEW,
         not_valid_after=expiry,
@@ -116,19 +129,30 @@ def _sign(ca: Path, owner: Path, subject: x509.Name, key: Any, extensions: Itera
         builder = builder.add_extension(extension, critical=critical)
 
     certificate = builder.sign(_read_key(ca), hashes.SHA256())
+    if owner.with_suffix(".crt").exists():  # an earlier release has made no copy of it
+        _keep_copy(ca, owner, _read_certificate(owner))
+    _keep_copy(ca, owner, certificate)
+
+    _write_key(owner, key)
     write_private(owner.with_suffix(".crt"), certificate.public_bytes(_PEM))
     # It is no secret, and a running etcd must be able to read a renewed one, whoever owns the copy.
     owner.with_suffix(".crt").chmod(0o644)
     return expiry
 
 
-def _own_key(owner: Path) -> Any:
-    """Return the owner's private key, after creating it if there is none."""
-    if not owner.with_suffix(".key").exists():
-        key = ec.generate_private_key(ec.SECP256R1())
-        content = key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        write_private(owner.with_suffix(".key"), content)
-    return _read_key(owner)
+def _keep_copy(ca: Path, owner: Path, certificate: x509.Certificate) -> None:
+    """Keep a certificate beside the CA, so that it can be revoked after it was replaced or its folder was deleted."""
+    name = f"{owner.parent.name}-{certificate.serial_number:x}.crt"
+    write_private(ca.with_name(_COPIES) / name, certificate.public_bytes(_PEM))
+
+
+def _new_key() -> ec.EllipticCurvePrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def _write_key(owner: Path, key: ec.EllipticCurvePrivateKey) -> None:
+    content = key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    write_private(owner.with_suffix(".key"), content)
 
 
 def _read_key(owner: Path) -> Any:

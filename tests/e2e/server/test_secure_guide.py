@@ -248,7 +248,8 @@ def test_access_is_granted_renewed_and_withdrawn(site: Site) -> None:
     old = serials()
     site.run(guide_command("cluster renew"))
     for name in (*"abc", "shop"):
-        shutil.copy(site.home / "prod" / name / "tls.crt", site.home / "copies" / name)
+        for file in ("tls.key", "tls.crt"):
+            shutil.copy(site.home / "prod" / name / file, site.home / "copies" / name)
 
     # Both ports of b have changed from the one old certificate to the one new certificate.
     assert len(old | serials()) == 2
