@@ -51,6 +51,14 @@ _ALL = (*_SINCE_36, "etcd36", "etcd37")
 
 DIFFERENCES: tuple[Difference, ...] = (
     Difference(
+        "token without authentication",
+        "rejected",
+        dict.fromkeys(_ALL, "ignored"),
+        'While authentication is disabled, a gRPC request with a login token gets "invalid auth token", so that a '
+        "client stores nothing on a server that has lost its users. After `auth disable`, coord's client and etcd's "
+        "Go client drop their tokens by themselves. etcd ignores the token.",
+    ),
+    Difference(
         "ids after losing the data",
         "new",
         dict.fromkeys(_ALL, "same"),

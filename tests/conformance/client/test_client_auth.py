@@ -357,8 +357,11 @@ def test_a_server_that_has_lost_its_users_gets_no_data_until_it_is_repaired(
                 assert stranger.get("secret") is None
             return
 
-        with pytest.raises(ClusterReset):
-            api.run(running.get("a"))
+        # Only the bundled server can keep the very first request from being stored.
+        answers_token = expected("token without authentication") == "ignored"
+        if answers_token:
+            with pytest.raises(ClusterReset):
+                api.run(running.get("a"))
 
         with api.connect(server.endpoint, **ROOT, timeout=30) as new, coord.connect(server.endpoint) as stranger:
             assert api.run(new.status()).header.revision == 1
@@ -367,6 +370,9 @@ def test_a_server_that_has_lost_its_users_gets_no_data_until_it_is_repaired(
             assert stranger.get("secret") is None
 
             api.run(new.auth.add_user("root", "secret"))
+            if not answers_token:
+                with pytest.raises(ClusterReset):
+                    api.run(running.get("a"))
             api.run(running.put("a", "2"))
 
 

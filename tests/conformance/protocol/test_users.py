@@ -114,7 +114,7 @@ def enable(wire: Wire) -> None:
             wire.call(method, request)
 
 
-def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
+def test_changes_and_their_refusals(fresh: Callable[..., Wire], expected: Callable[[str], Any]) -> None:
     wire = fresh(*FLAGS)
     for method, request, answer in BEFORE_ENABLING:
         assert status_of(wire, method, request) == answer, (method.path, request)
@@ -137,8 +137,10 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
     # Deleting the role "r" has also taken it away from this user.
     assert wire.call(methods.USER_GET, pb.AuthUserGetRequest(name="cert")).roles == []
 
-    # Authentication is disabled again, so the token is ignored.
-    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK
+    # Authentication is disabled again. The login of a proxy in front of the server is none of its business.
+    answer = {"ignored": OK, "rejected": statuses.INVALID_AUTH_TOKEN}[expected("token without authentication")]
+    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == answer
+    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), ("authorization", "Basic cHJveHk=")) == OK
 
 
 def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) -> None:
