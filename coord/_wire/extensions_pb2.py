@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from coord._wire import rpc_pb2 as coord_dot___wire_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63oord/_wire/extensions.proto\x12\x10\x63oord.extensions\x1a\x15\x63oord/_wire/rpc.proto\"_\n\x0fStatusExtension\x12\x16\n\rcoord_version\x18\xe8\x07 \x01(\t\x12 \n\x17peer_certificate_expiry\x18\xe9\x07 \x01(\x03\x12\x12\n\tdisk_full\x18\xea\x07 \x01(\x08\"=\n\x0cTimesRequest\x12\x16\n\x0e\x66irst_revision\x18\x01 \x01(\x03\x12\x15\n\rlast_revision\x18\x02 \x01(\x03\"\xe8\x01\n\rTimesResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeader\x12\x0f\n\x07\x65nabled\x18\x02 \x01(\x08\x12\x11\n\trevisions\x18\x03 \x03(\x03\x12\r\n\x05times\x18\x04 \x03(\x01\x12\x35\n\x06\x63\x61uses\x18\x05 \x03(\x0e\x32%.coord.extensions.TimesResponse.Cause\x12\x0c\n\x04more\x18\x06 \x01(\x08\"+\n\x05\x43\x61use\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07\x45XPIRED\x10\x01\x12\x0b\n\x07REVOKED\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63oord/_wire/extensions.proto\x12\x10\x63oord.extensions\x1a\x15\x63oord/_wire/rpc.proto\"v\n\x0fStatusExtension\x12\x16\n\rcoord_version\x18\xe8\x07 \x01(\t\x12 \n\x17peer_certificate_expiry\x18\xe9\x07 \x01(\x03\x12\x12\n\tdisk_full\x18\xea\x07 \x01(\x08\x12\x15\n\x0c\x66ounds_alone\x18\xeb\x07 \x01(\x08\"=\n\x0cTimesRequest\x12\x16\n\x0e\x66irst_revision\x18\x01 \x01(\x03\x12\x15\n\rlast_revision\x18\x02 \x01(\x03\"\xe8\x01\n\rTimesResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeader\x12\x0f\n\x07\x65nabled\x18\x02 \x01(\x08\x12\x11\n\trevisions\x18\x03 \x03(\x03\x12\r\n\x05times\x18\x04 \x03(\x01\x12\x35\n\x06\x63\x61uses\x18\x05 \x03(\x0e\x32%.coord.extensions.TimesResponse.Cause\x12\x0c\n\x04more\x18\x06 \x01(\x08\"+\n\x05\x43\x61use\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07\x45XPIRED\x10\x01\x12\x0b\n\x07REVOKED\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,11 +33,11 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coord._wire.extensions_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_STATUSEXTENSION']._serialized_start=73
-  _globals['_STATUSEXTENSION']._serialized_end=168
-  _globals['_TIMESREQUEST']._serialized_start=170
-  _globals['_TIMESREQUEST']._serialized_end=231
-  _globals['_TIMESRESPONSE']._serialized_start=234
-  _globals['_TIMESRESPONSE']._serialized_end=466
-  _globals['_TIMESRESPONSE_CAUSE']._serialized_start=423
-  _globals['_TIMESRESPONSE_CAUSE']._serialized_end=466
+  _globals['_STATUSEXTENSION']._serialized_end=191
+  _globals['_TIMESREQUEST']._serialized_start=193
+  _globals['_TIMESREQUEST']._serialized_end=254
+  _globals['_TIMESRESPONSE']._serialized_start=257
+  _globals['_TIMESRESPONSE']._serialized_end=489
+  _globals['_TIMESRESPONSE_CAUSE']._serialized_start=446
+  _globals['_TIMESRESPONSE_CAUSE']._serialized_end=489
 # @@protoc_insertion_point(module_scope)

@@ -9,14 +9,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class StatusExtension(_message.Message):
-    __slots__ = ("coord_version", "peer_certificate_expiry", "disk_full")
+    __slots__ = ("coord_version", "peer_certificate_expiry", "disk_full", "founds_alone")
     COORD_VERSION_FIELD_NUMBER: _ClassVar[int]
     PEER_CERTIFICATE_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     DISK_FULL_FIELD_NUMBER: _ClassVar[int]
+    FOUNDS_ALONE_FIELD_NUMBER: _ClassVar[int]
     coord_version: str
     peer_certificate_expiry: int
     disk_full: bool
-    def __init__(self, coord_version: _Optional[str] = ..., peer_certificate_expiry: _Optional[int] = ..., disk_full: _Optional[bool] = ...) -> None: ...
+    founds_alone: bool
+    def __init__(self, coord_version: _Optional[str] = ..., peer_certificate_expiry: _Optional[int] = ..., disk_full: _Optional[bool] = ..., founds_alone: _Optional[bool] = ...) -> None: ...
 
 class TimesRequest(_message.Message):
     __slots__ = ("first_revision", "last_revision")

@@ -11,7 +11,7 @@ import click
 from coord._client.diagnostics.cluster_checks import SAVE_A_SURVIVOR
 from coord._core.model import ClusterMember, ServerStatus
 from coord._core.waiting import Mailbox
-from coord._wire.statuses import LEARNER_NOT_READY, MEMBER_NOT_FOUND
+from coord._wire.statuses import LEARNER_NOT_READY, MEMBER_NOT_FOUND, restart_with_join
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Command, Group, argument
@@ -58,6 +58,8 @@ def add(options: Options, peer_url: tuple[str, ...], learner: bool, voter: bool)
         raise click.UsageError("--learner and --voter cannot be used together")
 
     with _client(options) as client:
+        if client.status().founds_alone and len(client.members()) == 1:
+            raise UsageError(restart_with_join(peer_url))
         added = client.maintenance.add_member(peer_url, learner=not voter)
 
         all_members = client.members()

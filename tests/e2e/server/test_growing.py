@@ -101,7 +101,8 @@ def test_a_mistyped_member_costs_no_majority_and_a_good_one_votes_by_itself() ->
     Adding a voter at a wrong address to a cluster of one would leave it without a majority.
     """
     with ServerProcess("bundled", peers=True) as first, ServerProcess("bundled") as second:
-        first.start(flags=[*FAST, "--name=first"])
+        first.start(flags=[*FAST, "--name=first"]).stop()
+        first.start(flags=[*first.flags, f"--join={second.peer_url}"])
         member_command = ("--endpoints", first.endpoint, "--command-timeout", "2", "member")
 
         with Client(first.endpoint, timeout=10) as client:

@@ -180,21 +180,22 @@ def test_a_moved_member_can_still_be_replaced(three: list[Machine], machines: li
 
 
 def test_one_member_grows_to_five(machines: list[Machine]) -> None:
-    """Four servers join a single one at the same time, with nothing but --join. The founder then loses its data."""
+    """Four servers join a single one at the same time, all with --join. The founder then loses its data."""
     [command] = documented("server.md", "Add a member")
     assert {"--join", DATA_DIR} < set(shlex.split(command))
     first, *others = machines
     first.start()
+    first.stop()
+    first.start(flags=[*first.flags, f"--join={others[0].peer_url}"])
 
     with losing_nothing(machines):
         for machine in others:
             machine.flags.append(f"--join={first.peer_url}")
         start(others)
 
-        first.wait_for_log("add --join to its flags")
         first.kill()
         first.lose_data()
-        first.start()  # its flags list only itself, but the others call it
+        first.start()
 
 
 def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certificate(machines: list[Machine]) -> None:
@@ -205,7 +206,15 @@ def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certif
     namesake.flags = [f"--join={first.peer_url}", "--name=a"]
     namesake.check_start_fails('has a member named \\"a\\"')
 
-    with first.connect() as client, second.start().connect() as other:
+    # A first member that could found a second cluster admits nobody.
+    remedy = f"restart that member with --join={second.peer_url}"
+    second.start(wait=False).wait_for_log(remedy)
+    assert remedy in first.shell(f"coord member add {second.peer_url}", status=2)
+    first.stop()
+    first.start(flags=[*first.flags, f"--join={second.peer_url}"])
+    second.wait_ready()
+
+    with first.connect() as client, second.connect() as other:
         # A removed member returns only when it is added again.
         retry_until_accepted(lambda: client.maintenance.remove_member(other.status().header.member_id))
         until(lambda: not second.running, "the removed member to stop", PATIENCE)

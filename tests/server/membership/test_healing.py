@@ -36,7 +36,7 @@ class Leader:
         replica.environment.monotonic = float
         network = Mock(connected=lambda member: member in self.connected)
         network.dialer.call = AsyncMock(return_value=MembersResponse(newcomer={"member": {"ID": NEW}}))
-        self._healing = Healing(replica, network, verified_peers=True)
+        self._healing = Healing(replica, network, verified_peers=True, founds_alone=False)
 
     async def admit(self, name: str, **request: Any) -> None:
         """Ask the leader to admit an empty server, whose ID is `NEW`."""

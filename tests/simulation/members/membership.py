@@ -190,6 +190,12 @@ async def remove_dead_members(run: Simulation) -> None:
 
 def _add_joiner(run: Simulation) -> Machine:
     run.clients.counts["joins"] += 1
+    for founder in run.members():
+        if founder.config.founds_alone:  # it admits nobody until it is restarted with --join
+            founder.config.join = [peer_url(run.next_host())]
+            founder.kill()
+            founder.start()
+
     if run.random.random() < 0.5:  # with the files of `coord cluster add-member`
         run.clients.counts["joins by list"] += 1
         return run.add_machine([*(machine.host for machine in run.members()), run.next_host()], require_auth=True)
