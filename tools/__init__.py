@@ -7,7 +7,7 @@
       api_listing           `tests/style/api.txt`, the listing of the public API
 
     Documentation
-      docs/                 extensions that build the reference pages of the site, and the procedures' shared steps
+      docs/                 extensions that build the reference pages of the site
       console_screenshots   screenshots of every page of the console
       demo                  a narrated demo with real processes
 

@@ -12,12 +12,15 @@ import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
+
+if TYPE_CHECKING:
+    from coord.types import Finding
 
 MAX_CELL = 120
 _MAX_TIMESTAMP = 2**33  # in the year 2242
@@ -110,6 +113,17 @@ def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
 
     for text in (bold.get(), *lines):
         verbatim(text)
+
+
+def findings(found: Iterable[Finding]) -> None:
+    """Print each of the doctor's findings, with its advice on a second line."""
+    for finding in found:
+        subject = f"{finding.kind} {finding.name}".strip()
+        summary = f"{finding.severity}: {subject}: {finding.message}"
+        if finding.error:
+            summary += f": {finding.error}"
+        line(summary)
+        line(f"  {finding.advice}")
 
 
 def progress[T](items: Iterable[T], label: str, total: int) -> Iterable[T]:

@@ -13,7 +13,6 @@ from tests.conformance.differences import DIFFERENCES
 from tests.style.sources import report, text_files
 from tests.support import compatibility
 from tests.support.documents import programs_in
-from tools.docs import shared_steps
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
@@ -37,14 +36,6 @@ def test_page_on_compatibility_is_complete() -> None:
         assert bool(difference.about) == (difference.answer("bundled") != difference.answer("etcd37")), (
             f"{difference.case} needs an `about` if and only if the bundled server differs from etcd 3.7"
         )
-
-
-def test_the_procedures_have_the_current_shared_steps() -> None:
-    """Edit docs/operations/shared-steps.toml instead of a page, and run ``python -m tools.docs.shared_steps``."""
-    pages = shared_steps.updated_pages()
-
-    assert "<!-- shared: advance-counters -->" in pages[ROOT / "docs/operations/repair-etcd.md"]
-    report([page.name for page, updated in pages.items() if page.read_text(encoding="utf-8") != updated])
 
 
 def test_all_flags_of_the_proxies_are_documented() -> None:

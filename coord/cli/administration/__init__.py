@@ -8,6 +8,8 @@ The modules::
     auth             coord auth, user and role
     maintenance      coord alarm, compact and defrag
     snapshot         coord snapshot
+    finish           coord snapshot finish, with restored_counters for its counters
+    local_data       restores and retires the local server
     record_history   coord record-history
     recover          coord recover
     discovery        coord discovery

@@ -16,4 +16,5 @@ Backups and disasters::
     backup        saves such files periodically, and deletes old ones
     restore       creates a data directory from one; its first start founds a new cluster
     recover       does the same from the data of a member that has survived the loss of the quorum
+    mark          marks the restored data until ``coord snapshot finish`` has checked it
 """

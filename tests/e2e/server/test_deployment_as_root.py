@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks, finish_command
 from tests.e2e.support.subprocesses import Subprocess
 from tests.support.servers import ROOT
 
@@ -99,22 +99,21 @@ def machine() -> Iterator[Machine]:
 def test_backup_restore_and_recovery_work_as_documented(machine: Machine) -> None:
     """A key is "saved" before the backup and "lost" after it. The restore must bring back the first value."""
     endpoint, *backup = re.findall(r"^\$ (.*)", code_blocks("backups.md", "Save a snapshot")[0], re.M)
-    steps = Procedure("backups.md", "Restore a single server")
-    stop, recover = code_blocks("backups.md", "If you have only a disk image")[0].splitlines()
-    recover += " --yes"
+    restore, from_image, *_ = code_blocks("backups.md", "Restore a single server")
+    stop, recover = from_image.replace(" && systemctl start coord", " --yes").splitlines()
+    steps = Procedure("backups.md", "Finish the restore")
+    finish = finish_command(steps.take("Run `coord snapshot finish`"), token=0, counter="--new-counter '' orders")
+    print_token = f"{endpoint}; coord lock stock -- printenv ETCD_LOCK_REV"
     read = f"{endpoint}; coord get key --print-value-only"
 
     with machine.serving():
         machine.run("\n".join([endpoint, "coord put key saved", *backup, "coord put key lost"]))
 
-    new_machine = "rm -r /var/lib/coord; mkdir -m 700 home; mv backup.db home; cd home\n"
-    machine.run(steps.take("Check the snapshot"))
-    machine.run(steps.take("Stop the server"))
-    machine.run(new_machine + steps.take("Restore the data"))
+    # On a new machine, `mv` finds no data. An operator's shell goes on after that.
+    machine.run(Procedure("backups.md", "Restore a snapshot").take("Check the snapshot"))
+    machine.run(f"rm -r /var/lib/coord; mkdir -m 700 home; mv backup.db home; cd home; set +e\n{restore}")
     with machine.serving():
-        assert re.search(r" yes .* \d{16}\b", machine.run(steps.take("Start the server")))
-        assert machine.run(f"{endpoint}; {steps.take('Advance the counters')}") == f"0 -> {HIGHEST_ID}\n"
-        print_token = f"{endpoint}; {steps.take('Check the fencing tokens')}"
+        assert re.search(rf"^orders +0 +{HIGHEST_ID}$", machine.run(f"{endpoint}; {finish}"), re.M)
         machine.run(f"{endpoint}; {steps.take_last()} || test $? = 3")  # 3 means only warnings
         assert machine.run(f"{read}; coord put key recovered") == "saved\nOK\n"
     machine.run("cp -a /var/lib/coord/data image")

@@ -18,14 +18,14 @@ from coord.errors import RequestRefused
 from tests.e2e.server.etcd_site import ADDRESSES, PATIENCE, Site, guide
 from tests.e2e.support.busy_application import BusyApplication
 from tests.e2e.support.endpoints import using_the_first_endpoint
-from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks, finish_command
 from tests.support.waiting import retry_until_response, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
 
 INIT = guide("1. Create the keys and the configuration")
 RETIRE = guide("2. Retire the old server, and save its data")
-ADD_USER, DOCTOR = guide("7. Connect the applications").splitlines()
+ADD_USER, FINISH, DOCTOR, *_ = map(str.strip, code_blocks("etcd.md", "7. Connect the applications"))
 
 STATUS = code_blocks("repair-etcd.md", "Repair an etcd cluster")[0]
 WITHDRAW = code_blocks("security.md", "Withdraw access")[0]
@@ -113,13 +113,16 @@ def move_the_data(site: Site) -> None:
 
 
 def begin_a_restore(site: Site, names: str) -> Procedure:
-    steps = Procedure("repair-etcd.md", "Restore a backup")
-    assert "KEYS" in site.run(steps.take("Check the snapshot"))
+    steps = Procedure("repair-etcd.md", "Rebuild the cluster")
+    _save, _copy_database, compare, _choose_survivor = (steps.take("Choose the snapshot") for _ in range(4))
+    assert "KEYS" in site.run(compare.splitlines()[0])
     site.kill(names)
     return steps
 
 
-def rebuild(site: Site, steps: Procedure, names: str, *, lost: str = "", new: str = "", compose: bool = False) -> str:
+def rebuild(
+    site: Site, steps: Procedure, names: str, *, lost: str = "", new: str = "", compose: bool = False, options: str = ""
+) -> str:
     """Follow a repair from the stopped members `names` to their start. Return the names of the new cluster."""
     set_aside = steps.take("Stop all members")
     for name in names:
@@ -135,8 +138,8 @@ def rebuild(site: Site, steps: Procedure, names: str, *, lost: str = "", new: st
         site.run(add.replace("d=d", f"{new}={new}"))
         names = names.replace(lost, new)
 
-    etcdutl = site.prepare_restore(steps.take("Prepare the restore"))
-    install = steps.take("Install the members' files")
+    etcdutl = site.prepare_restore(f"{steps.take('Prepare the restore')} {options}")
+    install = steps.take("Restore the data")
     for name in names:
         site.run(install, name)
         assert "restored snapshot" in site.run(f"{etcdutl[name]} 2>&1")
@@ -145,27 +148,31 @@ def rebuild(site: Site, steps: Procedure, names: str, *, lost: str = "", new: st
     return names
 
 
-def finish_the_repair(site: Site, steps: Procedure) -> int:
-    """Follow the steps after `rebuild`, and return the fencing token that they print."""
-    status = site.run(steps.take("Start the members"))
-    assert len(re.findall(r" yes .* \d{16}\b", status)) == 3, status
-
-    add_user = steps.take("Repair the users").replace("--prefix shop/", "--all-keys")
-    assert "User shop may read and write" in site.run(add_user)
-
-    site.run(steps.take("Advance the counters"))
+def finish_the_repair(site: Site, steps: Procedure, token: int, counter: str = "--counter orders") -> None:
+    """Follow the steps after `rebuild`. `token` is the highest so far, and `counter` the option that names "orders"."""
+    site.run(finish_command(steps.take("Finish the restore"), token=token, counter=counter))
     with site.connect("shop") as shop:
         assert shop.counter("orders").get() == HIGHEST_ID
 
-    token = int(site.run(steps.take("Check the fencing tokens")))
     doctor = site.attempt(steps.take_last())
     assert doctor.returncode in (0, 3), doctor  # 3 means only warnings
-    return token
 
 
-def connect_the_application(site: Site) -> None:
+def check_the_advice_for_a_missing_user(site: Site) -> None:
+    """The data lacks the application's user, as a backup from before `add-user` does."""
+    with site.connect("root") as root:
+        root.auth.delete_user("shop")
+
+    refused = site.attempt(FINISH)
+    assert refused.returncode == 1
+    [add_user] = re.findall(r"shop cannot log in.*`(.*)`", refused.stderr)
+    site.run(add_user)
+
+
+def connect_the_application(site: Site, token: int) -> None:
     """Follow step 7. `doctor` finds the dead job, and nothing wrong with the cluster."""
     site.run(ADD_USER)
+    site.run(finish_command(FINISH, token=token))
     report = site.attempt(DOCTOR).stdout
     assert "dead job" in report
     assert "error:" not in report
@@ -239,7 +246,7 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
     assert hidden.returncode == 2
     assert "use --all-keys" in hidden.stderr
 
-    connect_the_application(site)
+    connect_the_application(site, held.fence)
     with site.connect("shop") as shop:
         assert state(shop) == before
     tokens += take_turns(site, "abc")
@@ -258,9 +265,9 @@ def test_an_application_moves_to_etcd_and_survives_its_failures(site: Site, old:
     # The same backup is restored again.
     steps = begin_a_restore(site, names)
     names = rebuild(site, steps, names, lost="d", new="e", compose=True)
+    check_the_advice_for_a_missing_user(site)
+    finish_the_repair(site, steps, max(tokens))
     tokens += take_turns(site, names)
-
-    tokens.append(finish_the_repair(site, steps))
     assert tokens == sorted(set(tokens))
 
     with site.connect("shop") as shop:
@@ -305,9 +312,8 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
 
     site.kill("bc")
 
-    steps = Procedure("repair-etcd.md", "Survive a lost majority")
-    save = steps.take("Save the survivor's data")
-    copy_database = steps.take("Save the survivor's data")
+    steps = Procedure("repair-etcd.md", "Rebuild the cluster")
+    save, copy_database, compare, choose_survivor = (steps.take("Choose the snapshot") for _ in range(4))
     if survivor == "running":
         check_the_advice_of_a_survivor(site, "a")
         site.run(f"{save} --command-timeout=10")  # each lost member takes this long
@@ -316,12 +322,13 @@ def test_a_lost_majority_costs_no_write_that_the_survivor_has_applied(site: Site
         site.stop("a")
         site.run(copy_database, "a")
 
-    compared = site.run(steps.take("Choose the newest data"))
+    compared = site.run(compare)
     backup_revision, survivor_revision = map(int, re.findall(r"^[0-9a-f]+ +(\d+) ", compared, re.M))
     assert survivor_revision >= backup_revision + len(written)
 
-    rebuild(site, steps, "abc", lost="c", new="d")
-    tokens.append(finish_the_repair(site, steps))
+    site.run(choose_survivor)
+    rebuild(site, steps, "abc", lost="c", new="d", options="--skip-hash-check" if survivor == "stopped" else "")
+    finish_the_repair(site, steps, max(tokens), counter="--new-counter '' orders")
 
     with site.connect("shop") as shop:
         assert {item.key.decode(): item.text for item in shop.range("orders/", prefix=True).items} == written
@@ -358,6 +365,7 @@ def test_members_that_are_clusters_of_their_own_are_reported(site: Site) -> None
         [error] = errors(root)
     assert "the same member ID" in error
 
+    assert "the same member ID" in site.attempt(FINISH).stdout
     assert "a cluster of its own" in site.attempt(ADD_USER).stderr
     assert not (site.home / "prod/shop").exists()
 
@@ -376,7 +384,7 @@ def test_a_member_that_was_not_restored_is_reported_without_harm(site: Site) -> 
 
 
 def test_a_restore_of_an_older_snapshot_is_refused(site: Site) -> None:
-    """The hosts still have an earlier backup.db. All members agree, so `doctor` cannot tell."""
+    """The operator gives etcdutl an earlier file. All members agree, so `doctor` cannot tell."""
     with coord.connect("memory://") as client:
         for file in ("older.db", "backup.db"):
             client.put("saved in", file)
@@ -384,19 +392,13 @@ def test_a_restore_of_an_older_snapshot_is_refused(site: Site) -> None:
 
     site.run(INIT)
     for command in site.prepare_restore().values():
-        site.run(command.replace("backup.db", "older.db"))
+        site.run(re.sub(r"restore-\w+\.db", "older.db", command))
     site.install("abc")
     site.start("abc")
 
+    assert "from an older snapshot" in site.attempt(FINISH).stderr
     assert "from an older snapshot" in site.attempt(f"{ADD_USER} --yes").stderr
     assert not (site.home / "prod/shop").exists()
-
-
-def test_the_data_of_an_earlier_move_is_not_saved(site: Site) -> None:
-    site.run("mkdir -m 700 local local.moved local.moved/data")
-
-    assert site.attempt(RETIRE).returncode != 0
-    assert not (site.home / "backup.db").exists()
 
 
 def test_a_busy_application_on_a_new_cluster_works_through_routine_upkeep(site: Site) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests.e2e.support.guides import HIGHEST_ID, Procedure
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks, finish_command
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -38,9 +38,12 @@ def test_neither_ids_nor_tokens_repeat_after_a_restore(shell: Callable[..., str]
         with client.lock("stock") as held:
             client.counter("orders").set(HIGHEST_ID)
 
-    steps = Procedure("backups.md", "Restore the local server")
-    shell(steps.take("Check the snapshot"), steps.take("Stop the server"), steps.take("Restore the data"))
+    shell(Procedure("backups.md", "Restore a snapshot").take("Check the snapshot"))
 
-    assert shell(steps.take("Advance the counters")) == f"100 -> {HIGHEST_ID}\n"
-    assert int(shell(steps.take("Check the fencing tokens"))) > held.fence
-    shell(steps.take_last())
+    steps = Procedure("backups.md", "Finish the restore")
+    finish = finish_command(steps.take("Run `coord snapshot finish`"), token=held.fence)
+    shell(code_blocks("backups.md", "Restore the local server")[0], finish, steps.take_last())
+
+    with coord.connect(timeout=PATIENCE) as client, client.lock("stock") as later:
+        assert client.counter("orders").add() == HIGHEST_ID + 1
+        assert later.fence > held.fence

@@ -235,7 +235,7 @@ def test_a_join_is_refused_for_a_taken_name_a_removed_member_or_a_missing_certif
 def test_a_snapshot_is_restored_on_one_machine(three: list[Machine]) -> None:
     """All three members stop, and a snapshot is restored on only the first. The other two start empty and copy it."""
     [move_aside] = documented("server.md", "Replace a member")
-    [restore] = [block for block in documented("backups.md", "Restore a backup") if "snapshot restore" in block]
+    [restore] = [block for block in documented("backups.md", "Rebuild the cluster") if "snapshot restore" in block]
     first, second, forgotten = three
 
     with second.connect() as client:
@@ -299,7 +299,7 @@ def test_an_empty_server_does_not_start_next_to_the_data(machines: list[Machine]
 
 def test_a_survivor_is_recovered(three: list[Machine]) -> None:
     """Two of three members lose their data. `coord recover` on the third starts a new cluster, which they join."""
-    _stop, recover, *_ = documented("backups.md", "Recover from quorum loss")
+    [recover] = [block for block in documented("backups.md", "Rebuild the cluster") if "coord recover" in block]
     survivor = three[0]
     with survivor.connect() as client:
         client.put("key", "acknowledged")
@@ -337,6 +337,7 @@ def test_a_survivor_is_recovered(three: list[Machine]) -> None:
         found = client.range("key")
     assert found.items[0].value == b"acknowledged"
     assert found.header.cluster_id != before.cluster_id
+    assert "a restore is unfinished" in survivor.shell("coord doctor --command-timeout 60", status=1)
 
     # Revisions jump by a billion, because clients may have seen some that the survivor lacks.
     assert found.header.revision > before.revision + 10**9

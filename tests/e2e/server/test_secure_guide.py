@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.support.containers import Container, Host
-from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks
+from tests.e2e.support.guides import HIGHEST_ID, Procedure, code_blocks, finish_command
 from tests.e2e.support.revocation import request_version, revoke_a_certificate
 from tests.support.documents import ROOT
 from tests.support.waiting import until
@@ -161,7 +161,7 @@ class Site:
         """Run the commands that install each member's files, in the folder that `start` mounts as its /etc/coord."""
         for name in names:
             own = script.replace("prod/a /etc/coord", f"prod/{name} copies/{name}")
-            own = own.replace("/etc/default/coord", f"copies/{name}.env")
+            own = own.replace("chown", "true").replace("/etc/default/coord", f"copies/{name}.env")
             self.run(own.replace("/var/lib/coord", str(self.host.volume(f"disk-{name}"))))
 
     def start_shop(self) -> Container:
@@ -288,10 +288,6 @@ def test_a_cluster_keeps_its_data_and_its_locks_exclusive_for_its_whole_life(sit
     site.check_visit("fgh", visits=7)
 
 
-def test_a_new_host_is_installed_like_the_first_ones() -> None:
-    assert code_blocks("backups.md", "Prepare a new host")[0] == code_blocks("deployment.md", "systemd")[0]
-
-
 def check_the_founders_settings(site: Site, names: str) -> None:
     for name in names:
         host = f"{name}.example.com"
@@ -361,26 +357,31 @@ def start_the_retired_hosts_empty(site: Site) -> None:
 
 def restore_on_an_added_member(site: Site) -> None:
     site.run(f"export COORD_ENDPOINTS=file://$PWD/prod/root; {guide_command('snapshot save')}")
-    steps = Procedure("backups.md", "Restore a backup")
-    assert "KEYS" in site.run(steps.take("Check the snapshot"))
+    assert "KEYS" in site.run(Procedure("backups.md", "Restore a snapshot").take("Check the snapshot"))
 
+    steps = Procedure("backups.md", "Rebuild the cluster")
     site.kill("abcdef")
     site.run_on_hosts("ef", steps.take("Stop all members"))
     replace_hosts(site, steps, {"d": "i"})
     site.install("ief", steps.take("Install the members' files"))
-    site.run_on_hosts("e", steps.take("Restore the data"))
-    finish_the_repair(site, steps, "ief", counter=0)
+
+    set_aside, _recover, restore = (steps.take("Put the data on one host") for _ in range(3))
+    site.run_on_hosts("ef", set_aside)
+    site.run_on_hosts("e", restore)
+    finish_the_repair(site, steps, "ief", counter="--new-counter '' orders")
 
 
 def recover_from_one_survivor(site: Site) -> None:
-    steps = Procedure("backups.md", "Recover from quorum loss")
+    steps = Procedure("backups.md", "Rebuild the cluster")
     site.kill("ief")
     site.run_on_hosts("f", steps.take("Stop all members"))
-    site.run_on_hosts("f", steps.take("Recover the survivor's data") + " --yes")
-    site.run_on_hosts("e", steps.take("Set the other members' data aside"))
     replace_hosts(site, steps, {"i": "g", "e": "h"})
     site.install("fgh", steps.take("Install the members' files"))
-    finish_the_repair(site, steps, "fgh", counter=HIGHEST_ID)
+
+    set_aside, recover, _restore = (steps.take("Put the data on one host") for _ in range(3))
+    site.run_on_hosts("e", set_aside)
+    site.run_on_hosts("f", f"{recover} --yes")
+    finish_the_repair(site, steps, "fgh", counter="--counter orders")
 
 
 def replace_hosts(site: Site, steps: Procedure, replacements: dict[str, str]) -> None:
@@ -390,24 +391,23 @@ def replace_hosts(site: Site, steps: Procedure, replacements: dict[str, str]) ->
         site.run(renamed(add, "d", new))
 
 
-def finish_the_repair(site: Site, steps: Procedure, names: str, *, counter: int) -> None:
-    """Start the members, and follow the remaining steps. `counter` is the value that "orders" has in their data."""
+def finish_the_repair(site: Site, steps: Procedure, names: str, *, counter: str) -> None:
+    """Start the members, and follow the remaining steps. `counter` is the option that names "orders"."""
     site.run_on_hosts(names, steps.take("Start the members"))
     site.start(names, copy=False)
     site.wait_until_ready(names)
-    status = site.run(steps.take("Start the members"))
-    assert len(re.findall(r" yes .* \d{16}\b", status)) == 3, status
 
-    add_user = steps.take("Repair the users").replace("--prefix shop/", "--all-keys")
-    assert "User shop may read and write" in site.run(add_user)
-    assert site.run(steps.take("Advance the counters")) == f"{counter} -> {HIGHEST_ID}\n"
+    as_root = "export COORD_ENDPOINTS=file://$PWD/prod/root"
+    last_steps = Procedure("backups.md", "Finish the restore")
+    finish = finish_command(last_steps.take("Run `coord snapshot finish`"), token=site.last_token, counter=counter)
+    assert re.search(rf"^orders +\d+ +{HIGHEST_ID}$", site.run(f"{as_root}; {finish}"), re.M)
 
-    token = int(site.run(steps.take("Check the fencing tokens")))
+    token = int(site.run(f"{as_root}; coord lock stock -- printenv ETCD_LOCK_REV"))
     assert token > site.last_token
     site.last_token = token
 
     site.copy("shop")
-    site.run(f"{steps.take_last()} >&2 || test $? = 3")  # 3 means only warnings
+    site.run(f"{as_root}; {last_steps.take_last()} >&2 || test $? = 3")  # 3 means only warnings
 
 
 def replace_all_keys(site: Site) -> None:

@@ -125,7 +125,11 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
     # coord restores etcd's snapshot with the same data. It raises the revision and compacts the history up to it.
     run(*COORD, "snapshot", "restore", tmp_path / "from-etcd", "--data-dir", tmp_path / "coord")
     with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
-        restored = state_of(server.start())
+        server.start()
+        finish = "snapshot", "finish", "--highest-token", expected.revision, "--command-timeout=60"
+        run(*COORD, "--endpoints", server.endpoint, "--user=root:secret", *finish)
+
+        restored = state_of(server)
         assert restored.data == expected.data
 
         with login(server, "user0") as client:

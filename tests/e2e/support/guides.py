@@ -8,6 +8,9 @@ from tests.support.servers import ROOT
 HIGHEST_ID = 4711
 """The value to which the restore procedures advance the counter "orders"."""
 
+EXAMPLE_TOKEN = "--highest-token 1234"
+"""The option of ``coord snapshot finish`` in which the reader replaces the number."""
+
 
 def code_blocks(page: str, heading: str) -> list[str]:
     """Return the contents of the code blocks that follow a heading in docs/operations."""
@@ -33,6 +36,12 @@ class Procedure:
         [(step, block)] = self._remaining
         assert "check the result" in step.lower()
         return block
+
+
+def finish_command(block: str, *, token: int, counter: str = "--counter orders") -> str:
+    """Return a guide's ``coord snapshot finish`` with the reader's highest token and option for the counter."""
+    assert EXAMPLE_TOKEN in block
+    return re.sub(r"--counter \S*orders", counter, block.replace(EXAMPLE_TOKEN, f"--highest-token {token}"))
 
 
 def _text_after(page: str, heading: str) -> str:
