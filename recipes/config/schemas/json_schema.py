@@ -13,10 +13,11 @@ booleans everywhere in a model, also behind validators; see model/expected.py. r
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Flag
-from types import FunctionType
+from functools import cache
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 from coord.recipes.config.model.expected import CoreSchema, Expected, outline
@@ -107,6 +108,11 @@ def _nullable(schema: JsonSchema) -> JsonSchema:
 
 def _holds_secret(core: CoreSchema | None, definitions: Mapping[str, CoreSchema]) -> bool:
     """Return whether a secret type occurs anywhere in a core schema."""
+    return any(map(_implies_secret, _parts(core, definitions)))
+
+
+def _parts(core: CoreSchema | None, definitions: Mapping[str, CoreSchema]) -> Iterator[object]:
+    """Yield the classes, functions and other objects in a core schema."""
     pending: list[Any] = [core]
     searched: set[int] = set()  # models and their defaults may contain themselves
     while pending:
@@ -120,17 +126,24 @@ def _holds_secret(core: CoreSchema | None, definitions: Mapping[str, CoreSchema]
             pending.append(definitions.get(str(part.get("schema_ref"))))
         elif type(part) in (list, tuple):
             pending += part
-        elif _implies_secret(part):
-            return True
-    return False
+        else:
+            yield part
 
 
 def _implies_secret(part: object) -> bool:
     """Return whether a class or a function in a core schema belongs to a secret type."""
-    # The schema of `Secret[T]` does not name that class, but has a function that is defined in it.
     if isinstance(part, FunctionType):
-        return part.__qualname__.startswith("Secret.")
+        return part.__code__ in _functions_of_secret()
     return isinstance(part, type) and hasattr(part, "get_secret_value")
+
+
+@cache
+def _functions_of_secret() -> list[CodeType]:
+    """Return the functions in the schema of `Secret[T]`, which does not name that class. Their names are private."""
+    from pydantic import Secret
+
+    parts = _parts(adapter(Secret[int]).core_schema, {})
+    return [part.__code__ for part in parts if isinstance(part, FunctionType)]
 
 
 def _is_required(member: CoreSchema) -> bool:
