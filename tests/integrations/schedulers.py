@@ -1,6 +1,7 @@
 """Schedulers of APScheduler that each stand for a process, and a job that appends its argument to `ran`."""
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -20,6 +21,18 @@ type NewScheduler = Callable[..., Any]
 
 def record(name: str) -> None:
     ran.append(name)
+
+
+def unchecked(scheduler: Any) -> AbstractContextManager[None]:
+    """Let the test change one running scheduler's jobs. Unlike with `same_changes`, coord's own are still checked."""
+    fixed_jobs = getattr(scheduler._process_jobs.__self__, "_fixed_jobs", None)
+    return fixed_jobs.own_changes() if fixed_jobs else nullcontext()
+
+
+def add_late(scheduler: Any, *args: Any, **options: Any) -> Any:
+    """Add a job to the memory of a running scheduler, to observe what it does."""
+    with unchecked(scheduler):
+        return scheduler.add_job(*args, **options)
 
 
 def shut_down(scheduler: Any) -> None:

@@ -31,7 +31,7 @@ import coord
 from coord.integrations._watchdog import Watchdog
 from coord.integrations.apscheduler import lead
 from tests.integrations import schedulers
-from tests.integrations.schedulers import Daily, NewScheduler, next_runs, ran, record, shut_down, start_two
+from tests.integrations.schedulers import Daily, NewScheduler, add_late, next_runs, ran, record, shut_down, start_two
 from tests.support.waiting import PATIENCE, until
 
 CalendarIntervalTrigger = pytest.importorskip("apscheduler.triggers.calendarinterval").CalendarIntervalTrigger
@@ -98,7 +98,7 @@ def test_the_table_has_every_trigger_class() -> None:
 
 def catch_up(scheduler: Any, name: str) -> dict[Any, datetime]:
     """Wait until the scheduler has started all that is due. Return when each job is due again."""
-    scheduler.add_job(record, OrTrigger([DateTrigger()]), [name])  # a standby refuses a plain `DateTrigger`
+    add_late(scheduler, record, OrTrigger([DateTrigger()]), [name])
     until(lambda: name in ran, "the job that is due last has run")
     return next_runs(scheduler)
 
@@ -308,7 +308,7 @@ def test_a_leader_makes_way_if_its_executor_refuses_jobs(new_scheduler: NewSched
     catch_up(leader, "leads")
 
     leader._executors["default"].shutdown()
-    leader.add_job(record, args=["refused"])
+    add_late(leader, record, args=["refused"])
     until(lambda: not leader.get_jobs(), "the leader has tried to start the job")
     catch_up(standby, "taken over")
 
@@ -319,7 +319,7 @@ def test_a_leader_stays_if_a_job_names_an_unknown_executor(new_scheduler: NewSch
     catch_up(leader, "leads")
     term = election.leader()
 
-    leader.add_job(record, args=["removed"], executor="misspelled")
+    add_late(leader, record, args=["removed"], executor="misspelled")
     monkeypatch.setattr(leader, "wakeup", Mock(wraps=leader.wakeup))
     until(lambda: leader.wakeup.call_count >= 5, "a round would be overdue")
     assert election.leader() == term
@@ -364,7 +364,7 @@ def test_a_stalled_leader_stays_if_it_has(reason: str, new_scheduler: NewSchedul
         if reason != "no standby":
             lead(new_scheduler(), "jobs").start()
             until(lambda: len(election.candidates()) == 2, "the standby has joined")
-            leader.add_job(lambda: (record("running"), finished.wait()))
+            add_late(leader, lambda: (record("running"), finished.wait()))
             until(lambda: "running" in ran, "the job is running")
 
         watchdogs[0]._seconds = 0
