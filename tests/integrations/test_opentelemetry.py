@@ -126,7 +126,9 @@ def test_a_trace_follows_a_job(tracer, spans):
     finished = spans.get_finished_spans()
     failed, retried, other = [span for span in finished if span.name == "process mail"]
     assert failed.parent.span_id == retried.parent.span_id == request.context.span_id
+    assert [link.context.span_id for link in retried.links] == [request.context.span_id]
     assert other.parent is None
+    assert not other.links
     assert (failed.attributes["messaging.message.id"], failed.attributes["error.type"]) == (job_id, "ValueError")
     assert "xyzzy" not in failed.to_json()
     assert next(span for span in finished if span.name == "work").parent.span_id == failed.context.span_id

@@ -3,16 +3,19 @@
 The `registry` fixture is a Prometheus registry with coord's metrics installed.
 """
 
+import asyncio
 import json
 import re
 import threading
 
+import httpx
 import pytest
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, make_asgi_app
 
 import coord
 from coord.errors import LeaseLost
 from coord.integrations.prometheus import JobCollector, install, targets, write_targets
+from coord.testing.server import FaultyServer
 from tests.support.servers import ROOT
 from tests.support.waiting import PATIENCE, until
 
@@ -158,3 +161,39 @@ def test_the_job_collector_reads_queues_and_periodic_jobs(client, registry):
 
     client.close()
     assert registry.get_sample_value("coord_job_collector_up") == 0
+
+
+def test_the_registry_knows_the_names_of_the_job_collector(client, registry):
+    registry.register(JobCollector(queues=["mail"], client=client))
+    assert [metric.name for metric in registry.restricted_registry(["coord_queue_jobs"]).collect()] == [
+        "coord_queue_jobs"
+    ]
+
+    with pytest.raises(ValueError, match="coord_job_collector_up"):
+        registry.register(JobCollector(client=client))
+
+
+@pytest.mark.timeout(PATIENCE)
+async def test_a_scrape_on_an_event_loop_does_not_wait_for_an_unreachable_server(monkeypatch):
+    """A request never times out here, and the outage lasts until the scrapes have returned."""
+    monkeypatch.setattr("coord.integrations.prometheus.OVERDUE_SECONDS", 0.2)
+    registry = CollectorRegistry()
+    transport = httpx.ASGITransport(make_asgi_app(registry))
+
+    async def scrape_until(line):
+        async with httpx.AsyncClient(transport=transport) as http:
+            while True:
+                response = await http.get("http://127.0.0.1/")
+                if line in response.text:
+                    return response.text
+                await asyncio.sleep(0.02)
+
+    with FaultyServer() as server, await asyncio.to_thread(coord.connect, server.url, timeout=None) as client:
+        registry.register(JobCollector(queues=["mail"], client=client))
+        await asyncio.to_thread(client.queue("mail").put, "hello")
+        ready = 'coord_queue_jobs{queue="mail",state="ready"} 1.0'
+        await scrape_until(ready)
+
+        with server.partition():
+            assert ready not in await scrape_until("coord_job_collector_up 0.0")
+        assert ready in await scrape_until("coord_job_collector_up 1.0")
