@@ -15,7 +15,6 @@ The kinds of locks::
     permits          the rule by which a semaphore admits its contenders
     multi            several locks, acquired together
     adoption         takes over a lock that its holder has detached
-    kept_locks       keeps a view's lock until its web framework has committed
 
 Observing locks::
 

@@ -1,4 +1,4 @@
-"""Requests that call several locked views inside one transaction. The tests of the commit itself use PostgreSQL."""
+"""Requests that take several locks inside one transaction. The tests of the commit itself use PostgreSQL."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +13,7 @@ if not settings.configured:
     settings.configure()
 
 from coord.integrations.django import LockMiddleware
+from tests.support.waiting import PATIENCE
 
 KINDS = {
     "lock": lambda: coord.lock("stock"),
@@ -30,12 +31,12 @@ class OpenTransaction:
 
 @pytest.fixture(autouse=True)
 def in_transaction(coord_client, monkeypatch):
-    monkeypatch.setattr("coord.integrations.django._transactions._open_transactions", lambda: [OpenTransaction()])
+    monkeypatch.setattr("coord._core.django_requests.open_transactions", lambda: [OpenTransaction()])
 
 
 @pytest.fixture
 def short_limit(monkeypatch):
-    monkeypatch.setattr("coord.recipes.locks.kept_locks.MAX_WAIT_SECONDS", 2)
+    monkeypatch.setattr("coord.recipes._base.ownership.kept_locks.MAX_WAIT_SECONDS", 2)
 
 
 def in_request(function):
@@ -63,6 +64,64 @@ def test_each_kind_of_lock_is_kept_across_calls(kind):
     assert not lock.locked()
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_further_blocks_continue_with_the_lock_of_the_first(kind):
+    """If it were released in between, another request could read what the first block has not committed."""
+
+    def request():
+        with pytest.raises(KeyError), KINDS[kind]() as first:
+            raise KeyError  # the view may catch it, and still commit
+        with KINDS[kind]().acquire() as second:
+            assert second.fence == first.fence
+        with KINDS[kind]() as third:
+            assert third.fence == first.fence
+        return KINDS[kind]().locked()
+
+    assert in_request(request)
+    assert not KINDS[kind]().locked()
+
+
+def test_a_further_block_has_its_own_limit():
+    def request():
+        with coord.lock("stock"):
+            pass
+        with coord.lock("stock", max_hold=0.1) as held:
+            assert held.lost.wait(PATIENCE)
+
+    with pytest.raises(coord.LockLost):
+        in_request(request)
+
+
+def test_a_release_is_immediate():
+    lock = coord.lock("stock")
+
+    def request():
+        with lock as held:
+            held.release()
+        assert not lock.locked()
+
+        with lock as held:
+            pass
+        held.release()
+        return lock.locked()
+
+    assert not in_request(request)
+
+
+def test_a_lock_that_overlaps_with_a_kept_one_is_refused():
+    def request():
+        with coord.rwlock("prices").read():
+            pass
+        with coord.rwlock("prices").write(), coord.locks("a", "b"):  # a read lock makes way
+            pass
+
+        with pytest.raises(coord.UsageError, match="keeps lock 'a, b'"), coord.locks("b", "c"):
+            pass
+        return coord.lock("a").locked()
+
+    assert in_request(request)
+
+
 def test_a_nested_block_leaves_the_second_call_its_lock():
     lock = coord.rlock("stock")
 
@@ -76,12 +135,12 @@ def test_a_nested_block_leaves_the_second_call_its_lock():
     assert not lock.locked()
 
 
-def test_a_second_call_that_would_wait_for_itself_is_refused(short_limit):
+def test_a_second_call_that_would_wait_for_itself_is_refused():
     @coord.lock("stock")
     def view(nested):
         return view(nested=False) if nested else HttpResponse()
 
-    with pytest.raises(coord.UsageError, match="deadlock"):
+    with pytest.raises(coord.UsageError, match="would wait forever"):
         in_request(lambda: [view(nested=False), view(nested=True)])
     assert not coord.lock("stock").locked()
 

@@ -310,3 +310,22 @@ def test_only_an_argument_can_change_text_that_the_endpoint_does_not_declare(coo
     with TestClient(app) as http:
         assert http.get("/argument/Ann").json() == "ann"
         assert http.get("/unrelated/Ann").json() == "Ann"
+
+
+@pytest.mark.parametrize("dependency", ["lock", "shard"])
+def test_a_def_endpoint_cannot_make_a_call_that_does_nothing(dependency):
+    coordinator = Coord("shop", shards=1, drain=0, url="memory://")
+    app = FastAPI(lifespan=coordinator.lifespan)
+
+    @app.get("/")
+    def pay(held: Annotated[Any, Depends(getattr(coordinator, dependency)("orders"))]):
+        calls = [lambda: held.put("paid"), held.txn().put("paid").commit, held.release, held.lost.wait]
+        for call in calls:
+            with pytest.raises(coord.UsageError, match=r"anyio\.from_thread\.run"):
+                call()
+
+        held.check()
+        return anyio.from_thread.run(held.put, "paid").succeeded
+
+    with TestClient(app) as http:
+        assert http.get("/").json() is True

@@ -17,6 +17,7 @@ Owning::
     loss_notice    tells an asyncio block of a loss, until it has heard
     functions      when a function may start under a guard
     pins           keeps a guard's keys until the functions that run under it have returned
+    kept_locks     keeps a view's lock until Django has committed and rendered
     fencing        transactions that commit only while their sender owns the key
     handover       passes a lock to another process
 """

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 
 from coord._backend.backend import Backend
 from coord._core.coroutines import run_blocking
@@ -87,6 +87,9 @@ class Semaphore(LockBase[Permit]):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"
+
+    def _identity(self) -> Hashable:
+        return super()._identity(), self._demand
 
     def _scopes(self) -> Collection[bytes]:
         return (permits_of(self._key),)

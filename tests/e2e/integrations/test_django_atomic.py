@@ -22,6 +22,7 @@ import asyncio, os
 from urllib.parse import urlsplit
 
 import django
+from asgiref.sync import sync_to_async
 from django.conf import settings
 
 url = urlsplit(os.environ["DATABASE"])
@@ -29,12 +30,16 @@ database = {"ENGINE": "django.db.backends.postgresql", "HOST": url.hostname, "PO
 settings.configure(
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
-    MIDDLEWARE=["shop.report_cancellation", "coord.integrations.django.LockMiddleware"],
+    MIDDLEWARE=["shop.report_cancellation", *os.environ["MIDDLEWARE"].split()],
+    TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates"}],
+    LOGGING_CONFIG=None,  # errors go to stderr
     DATABASES={"default": {**database, "NAME": url.path.lstrip("/"), "ATOMIC_REQUESTS": True}},
 )
 django.setup()
 
 from django.core.asgi import get_asgi_application
+from django.template import engines
+from django.template.response import TemplateResponse
 from django.core.wsgi import get_wsgi_application
 from django.db import connection, transaction
 from django.http import HttpResponse
@@ -43,6 +48,7 @@ from django.utils.deprecation import MiddlewareMixin
 from django.views import View
 
 import coord
+from coord.integrations.django import fence
 
 locked = coord.lock("stock", timeout=0, ttl=300)
 
@@ -89,8 +95,48 @@ def block_afterwards(request):
 
 
 def function(request):
-    locked(lambda: None)()
+    locked(lambda: {"response": increment()})()
+    return HttpResponse()
+
+
+def block(request):
+    with locked:
+        increment()
+    return HttpResponse()
+
+
+def fenced(request):
+    with locked as held:
+        fence(held)
+        return increment()
+
+
+def permit(request):
+    with coord.semaphore("calls", 2):
+        return increment()
+
+
+@transaction.non_atomic_requests
+def own_transaction(request):
+    with coord.rlock("stock"), transaction.atomic(), coord.rlock("stock"):
+        increment()
     return HttpResponse(str(locked.locked()))
+
+
+def lazy_page(request):
+    return TemplateResponse(request, engines["django"].from_string("{{ locked }}"), {"locked": locked.locked})
+
+
+@locked
+def page(request):
+    return lazy_page(request)
+
+
+@transaction.non_atomic_requests
+@coord.aio.lock("stock", timeout=0, ttl=300)
+async def async_page(request):
+    response = lazy_page(request)
+    return await sync_to_async(response.render)() if "render" in request.GET else response
 
 
 @locked
@@ -132,7 +178,9 @@ async def coroutine(request):
 
 
 views = [add, twice, block_afterwards, function, callback, failing, rollback, lost, slow, coroutine]
-urlpatterns = [path("method", Add.as_view()), *(path(view.__name__, view) for view in views)]
+views += [block, fenced, permit, own_transaction, page, async_page]
+urlpatterns = [path("plain_page", transaction.non_atomic_requests(page))]
+urlpatterns += [path("method", Add.as_view()), *(path(view.__name__, view) for view in views)]
 wsgi = get_wsgi_application()
 asgi = get_asgi_application()
 print("Loaded", flush=True)
@@ -140,6 +188,7 @@ print("Loaded", flush=True)
 
 SCHEMA = """
 CREATE TABLE stock AS SELECT 0 AS amount;
+CREATE TABLE coord_fences (name text PRIMARY KEY, token bigint);
 CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
 CREATE CONSTRAINT TRIGGER pause AFTER UPDATE ON stock INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION pause();
 """
@@ -166,8 +215,15 @@ class Shop(NamedTuple):
         self.select("SELECT pg_advisory_unlock(1)")
 
 
+@pytest.fixture
+def middleware() -> str:
+    return "coord.integrations.django.LockMiddleware"
+
+
 @pytest.fixture(params=["wsgi", "asgi"])
-def shop(request: pytest.FixtureRequest, tmp_path: Path, endpoint: str, database: str) -> Iterator[Shop]:
+def shop(
+    request: pytest.FixtureRequest, tmp_path: Path, endpoint: str, database: str, middleware: str
+) -> Iterator[Shop]:
     (tmp_path / "shop.py").write_text(SHOP)
     with closing(Port()) as port, psycopg.connect(database, autocommit=True) as connection:
         connection.execute(SCHEMA)
@@ -176,14 +232,14 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, endpoint: str, database
             "asgi": (["uvicorn", f"--app-dir={tmp_path}", "--lifespan=off", f"--port={port.number}"], "running on"),
         }[request.param]
 
-        environment = {"COORD_ENDPOINTS": endpoint, "DATABASE": database}
+        environment = {"COORD_ENDPOINTS": endpoint, "DATABASE": database, "MIDDLEWARE": middleware}
         with workers(*command, f"shop:{request.param}", environment=environment) as server:
             server.wait_for(ready)
             yield Shop(server, port.number, connection)
 
 
 def test_the_lock_is_held_until_the_commit(shop: Shop, client: coord.Client) -> None:
-    for path in ("/add", "/method", "/twice"):
+    for path in ("/add", "/method", "/twice", "/block", "/function", "/fenced"):
         with shop.paused(path) as request:
             assert client.lock("stock").locked(), path
             assert http_get(shop.port, "/add")[0] == 409
@@ -192,7 +248,24 @@ def test_the_lock_is_held_until_the_commit(shop: Shop, client: coord.Client) -> 
             assert request.getresponse().status == 200
         assert not client.lock("stock").locked(), path
 
-    assert shop.amount() == 4
+    assert shop.amount() == 7
+
+    for path in ("/page", "/plain_page", "/async_page?render"):
+        assert http_get(shop.port, path) == (200, "True"), "it is rendered under the lock"
+        assert not client.lock("stock").locked(), path
+
+
+@pytest.mark.parametrize("middleware", [""], ids=["no middleware"])
+def test_a_lock_that_cannot_be_kept_is_refused(shop: Shop, client: coord.Client) -> None:
+    for count, path in enumerate(["/add", "/block", "/function", "/plain_page"], start=1):
+        assert http_get(shop.port, path)[0] == 500, path
+        until(lambda count=count: shop.server.text.count("' to MIDDLEWARE") == count, "the error names the middleware")
+        assert not client.lock("stock").locked(), path
+    assert shop.amount() == 0
+
+    for path in ("/fenced", "/permit", "/own_transaction"):
+        assert http_get(shop.port, path)[0] == 200, path
+    assert shop.amount() == 3
 
 
 def test_every_other_request_ends_without_its_lock(shop: Shop, client: coord.Client) -> None:
@@ -200,6 +273,7 @@ def test_every_other_request_ends_without_its_lock(shop: Shop, client: coord.Cli
         "/block_afterwards": (200, 1),
         "/callback": (200, 1),
         "/coroutine": (200, 0),
+        "/async_page": (500, 0),
         "/failing": (500, 0),
         "/rollback": (200, 0),
         "/lost": (500, 0),
@@ -210,7 +284,8 @@ def test_every_other_request_ends_without_its_lock(shop: Shop, client: coord.Cli
         assert not client.lock("stock").locked(), path
 
     shop.server.wait_for("locked in the callback: False")
-    assert http_get(shop.port, "/function") == (200, "False"), "a function that is no view releases when it returns"
+    shop.server.wait_for("cannot prevent in an async view")
+    assert http_get(shop.port, "/own_transaction") == (200, "False"), "nothing is kept after the commit"
 
 
 @pytest.mark.parametrize("shop", ["asgi"], indirect=True)

@@ -8,7 +8,7 @@ import hashlib
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from sqlalchemy import NullPool, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import coord
-from coord.errors import LockLost, UsageError
+from coord.errors import LockLost, ShardLost, UsageError
 from coord.integrations.django import fence as django_fence
 from coord.integrations.sqlalchemy import fence
 from coord.testing.server import FaultyServer
@@ -36,7 +36,7 @@ from tests.e2e.integrations.banks import (
 )
 from tests.e2e.integrations.mysql import mysql, mysql_database  # noqa: F401 - fixtures
 from tests.support.leases import revoke_unnoticed
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 BANKS = {"sqlalchemy": SQLAlchemyBank, "asyncio": AsyncBank, "django": DjangoBank}
 
@@ -204,6 +204,58 @@ def test_both_frameworks_use_the_same_row(bank: Bank) -> None:
         assert bank.rows() == {"coord/sha256/" + hashlib.sha256(b"accounts/7").hexdigest()}
     else:
         assert bank.rows() == {"accounts/7"}
+
+
+@on(*BLOCKING)
+def test_two_spellings_of_a_lock_fence_each_other(bank: Bank, client: coord.Client, endpoint: str) -> None:
+    with coord.connect(endpoint, namespace="accounts/") as accounts:
+        old = accounts.lock("7", ttl=TTL).acquire()
+        revoke_unnoticed(client, old.lease)
+        bank.deposit()
+
+        with pytest.raises(LockLost, match="a later owner has already written"):
+            bank.fence(old)
+
+
+# --- Shards
+
+
+@contextmanager
+def all_shards(endpoint: str, count: int) -> Iterator[list[coord.Guard]]:
+    with coord.connect(endpoint) as client, client.partitioner("orders", count, ttl=TTL) as partitioner:
+        until(lambda: len(partitioner.owned) == count, "it owns all shards")
+        yield list(partitioner.owned.values())
+
+
+@on(*BLOCKING)
+def test_a_shard_is_rejected_once_the_number_has_changed(bank: Bank, endpoint: str) -> None:
+    earlier: list[coord.Guard] = []
+    for count in (1, 2, 1):
+        with all_shards(endpoint, count) as shards:
+            for shard in [*reversed(shards), *shards]:
+                bank.fence(shard)
+
+        for shard in earlier:
+            with pytest.raises(ShardLost, match="a later owner has already written"):
+                bank.fence(shard)
+        earlier = shards
+
+
+@on("sqlalchemy-postgresql", "sqlalchemy-mysql")
+def test_shards_wait_only_for_those_of_another_number(bank: Bank, endpoint: str, threads: ThreadPoolExecutor) -> None:
+    with bank.engine.connect() as paused:
+        with all_shards(endpoint, 2) as (first, second):
+            bank.fence(first)
+            fence(paused, first)
+            threads.submit(bank.fence, second).result(PATIENCE)
+
+        with all_shards(endpoint, 3) as shards:
+            successors = [threads.submit(bank.fence, shard) for shard in shards]
+            assert not wait(successors, timeout=0.5).done
+
+            paused.commit()
+            for successor in successors:
+                successor.result(PATIENCE)
 
 
 # --- Transactions that cannot be protected
