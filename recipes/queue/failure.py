@@ -15,6 +15,9 @@ from coord.recipes._base.records import encode_json, none_if_invalid
 
 logger = SafeLogger("coord.queue")
 
+CONSUMER_LOST: Final = "the consumer was lost"
+"""The error of an attempt whose claim has vanished."""
+
 KEPT_FAILURES: Final = 3
 MAX_ERROR_LENGTH: Final = 500
 MAX_TRACEBACK_LENGTH: Final = 4000

@@ -30,7 +30,7 @@ from coord._core.model import KeyValue, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing
 from coord.recipes._base.keys import all_of
 from coord.recipes.queue.batch import Batcher
-from coord.recipes.queue.gate import CLOSED, OPEN, QueueGate
+from coord.recipes.queue.gate import CLOSED, OPEN, QueueGate, encode_gate
 from coord.recipes.queue.storage import QueueEntry, QueueKeys, parse_ready
 
 _sort_key: Final = attrgetter("entry.sort_key")
@@ -99,6 +99,7 @@ class QueueHead:
 
     Attributes:
         batcher: Combines the transactions that claim or settle jobs.
+        idle_value: What an idle consumer stores in its key.
         page_size: Ready jobs per page, for a consumer that takes one at a time.
         batch_size: Jobs that one transaction enqueues or makes ready. This is half a page, because such jobs
             share their order, and are known to come first only if the page also shows a job of the next batch.
@@ -115,6 +116,7 @@ class QueueHead:
         self.keys: Final = keys
         self.batcher: Final = Batcher(Put(keys.returned))
         self._gate = gate
+        self.idle_value: Final = encode_gate(gate)
         self._wall_clock = wall_clock
 
         # The fields that are the same for every job that this object takes. `parse_taker` reads them.
