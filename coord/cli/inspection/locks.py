@@ -9,6 +9,7 @@ import click
 from coord.cli import output
 from coord.cli.options import Options
 from coord.cli.parsing import Command, argument
+from coord.recipes.locks.graph import describe_cycle
 
 if TYPE_CHECKING:
     from coord.recipes._base.history.processes import ProcessInfo
@@ -37,7 +38,7 @@ def locks(options: Options, prefix: str) -> None:
     output.records(as_document=False, name="locks", rows=rows, columns=columns)
 
     for cycle in graph.cycles():
-        output.line(f"deadlock: {'; '.join(map(str, cycle))}")
+        output.line(describe_cycle(cycle))
 
 
 def _row(lock: LockState, contender: Contender, process: ProcessInfo | None) -> dict[str, Any]:
