@@ -165,8 +165,10 @@ def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> 
         UsageError: If a path or a value is invalid.
     """
     for path, text in changes.items():
-        if not (isinstance(path, str) and all(path.split("/")) and isinstance(text, str | None)):
+        if not (isinstance(path, str) and isinstance(text, str | None)):
             raise UsageError(f"expected a field path with a str or None, got {path!r}: {text!r}")
+        if not all(path.split("/")):
+            raise UsageError(f"{path!r} is not a field path such as db/host; write slashes only between two names")
 
     # Make room first, so that one change cannot remove the value of another.
     replaced = {path for path, text in changes.items() if text is None or isinstance(json_or_text(text), dict | None)}

@@ -71,7 +71,9 @@ def test_every_printed_time_is_accepted_and_includes_its_event():
             assert latest <= end < latest + 1, text
 
 
-@pytest.mark.parametrize("text", ["soon", "25:00", "2027-02-30", "09:00 PST", "9:00 pm", "-5m", "1 0m", "9" * 99])
+@pytest.mark.parametrize(
+    "text", ["soon", "20.59", "25:00", "2027-02-30", "09:00 PST", "9:00 pm", "-5m", "1 0m", "9" * 99]
+)
 def test_other_texts_are_refused(text):
     with pytest.raises(UsageError, match="is not a time"):
         parse_range(text, "")

@@ -24,6 +24,7 @@ _CALENDAR_TIME: Final = re.compile(
     """,
     re.ASCII | re.IGNORECASE | re.VERBOSE,
 )
+_DOTTED_TIME: Final = re.compile(r"(?:[01]?\d|2[0-3])\.[0-5]\d")  # such as 20.59
 _BOUNDS: Final = re.compile(r"(\S+) (\S+) to (\d\d:\S+) (.+)")  # two times that share their date and zone
 
 
@@ -80,6 +81,9 @@ def parse_duration(text: str) -> float:
 def _parse(text: str, day: date, now: float) -> _Period:
     """Return the period that a text stands for. A time without a date is on `day`."""
     words = " ".join(text[:_MAX_LENGTH].split()).removesuffix(" (client)")
+
+    if _DOTTED_TIME.fullmatch(words):
+        raise UsageError(f"{words!r} is not a time; write {words.replace('.', ':')}, or {words}s for a duration")
 
     with suppress(ValueError, OverflowError, OSError, UsageError):
         # The history prints an event that has no exact time as "A to B".

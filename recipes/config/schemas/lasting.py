@@ -58,6 +58,18 @@ async def store_before_use(retrier: Retrier, prefix: bytes, layers: Layers, desc
         await _store(retrier, schema_key(prefix, LAST), schema)
 
 
+async def store_before_write(retrier: Retrier, prefix: bytes, schema: JsonSchema) -> None:
+    """Mark the secrets of a writer that has not opened the configuration, before anything can show their values.
+
+    Its whole schema is stored only if there is none yet, because a script may have a part of the application's model.
+    Without one, the plain fields would be hidden too. As in `store_before_use`, a failure does not stop the caller.
+    """
+    with suppress(RequestError):
+        await _store_secret_fields(retrier, prefix, schema)
+        if not schema_detail(await read_last_schema(retrier, prefix)):
+            await _store(retrier, schema_key(prefix, LAST), schema)
+
+
 async def read_last_schema(retrier: Retrier, prefix: bytes) -> Any:
     """Read the schema of the process that started last, even if it has ended. Return None if there is none."""
     item = (await retrier.read(Get(schema_key(prefix, LAST)))).first

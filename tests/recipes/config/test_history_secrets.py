@@ -49,7 +49,8 @@ def test_a_writer_without_the_model_omits_a_published_secret(coord_client, prefi
 
 
 def test_a_secret_that_was_never_published_stays_omitted(coord_client):
-    coord_client.config("/app/", Settings).update({"token": "plum"})
+    coord_client.config("/app/", Settings, report=False).update({"token": "plum"})
+    assert not coord_client.range("coord/config-schemas/", prefix=True).items
     coord_client.config("/app/").update({"workers": 8})
 
     assert "plum" not in recorded(coord_client)
@@ -129,7 +130,7 @@ def test_a_rollback_keeps_a_secret_in_a_section_that_remains(coord_client, earli
 
 
 def test_an_update_whose_response_is_lost_finds_its_entry(coord_client, coord_server):
-    config = coord_client.config("/app/", Settings)
+    config = coord_client.config("/app/", Settings, report=False)  # so that the update is its first request
     coord_server.lose_reply()
 
     assert config.update({"token": "plum"}, timeout=30).new.token.get_secret_value() == "plum"
