@@ -18,6 +18,8 @@ The data of one user::
     key_ranges    the ranges of those keys
     lock_index    the lock graph, which the watch keeps up to date
     lost_services the services whose last instance the watch saw being lost
+    findings      the results of the checks, and the pages that each concerns
+    listing       lists keys and names without reading through queues
     service_summaries  the registered instances, grouped by service
     cache         shares reads between tabs, and keeps slow ones from delaying pages
     replays       the histories that the user has opened
@@ -33,6 +35,7 @@ Presentation::
     formatting    template filters, and URL parameters
     escaping      shows stored text so that different names and values look different
     long_keys     abbreviates keys that are too long for a URL, or contain a password
+    recipe_keys   what the key on a lease is for
     times         the times in links, and the time between two events
     charts        the geometry of line charts and of the wait graph
     timeline      the geometry of a lock's timeline

@@ -7,7 +7,7 @@ import hashlib
 import secrets
 import time
 from collections import defaultdict, deque
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Coroutine, Hashable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -26,6 +26,7 @@ SAMPLES: Final = 150
 _RETRY_INTERVAL: Final = 0.5  # replaces SAMPLE_INTERVAL after a failure
 _SAMPLED_QUEUES: Final = 50
 _KEPT_PAGES: Final = 32
+_WRONG_LOGIN: Final = "The user name or the password is wrong."
 
 
 class Account:
@@ -66,6 +67,7 @@ class Account:
         self.rates: deque[Sample] = deque(maxlen=SAMPLES)
         self.depths: dict[str, deque[Sample]] = defaultdict(lambda: deque(maxlen=SAMPLES))
         self._error: CoordError | None = None
+        self._unreachable = asyncio.Event()
 
         self._tasks = [asyncio.create_task(self.feed.run()), asyncio.create_task(self._sample())]
 
@@ -89,6 +91,23 @@ class Account:
         await self.feed.started.wait()
         if error := self._error or self.feed.error:
             raise error.with_traceback(None)
+
+    async def unless_unreachable[T](self, reads: Coroutine[Any, Any, T]) -> T:
+        """Await the reads of a page, but give up as soon as the cluster is known to be unreachable.
+
+        Raises:
+            CoordError: If it is, or if a read fails.
+        """
+        reading = asyncio.create_task(reads)
+        outage = asyncio.create_task(self._unreachable.wait())
+        try:
+            await asyncio.wait([reading, outage], return_when=asyncio.FIRST_COMPLETED)
+            if not reading.done():
+                await self.ready()
+            return await reading
+        finally:
+            reading.cancel()
+            outage.cancel()
 
     def keep_page(self, key: Hashable, variables: dict[str, Any]) -> None:
         """Keep the data of a page, to show it during an outage."""
@@ -118,13 +137,13 @@ class Account:
 
             try:
                 await self._check_connection()
-                self._error = None
+                self._set_error(None)
                 await self.feed.lost_services.check()
                 await self._sample_depths()
             except PermissionDenied:  # the cluster has responded, so this is not an outage
-                self._error = None
+                self._set_error(None)
             except CoordError as error:
-                self._error = error
+                self._set_error(error)
 
             pause = SAMPLE_INTERVAL if self._error is None else _RETRY_INTERVAL
             await asyncio.sleep(pause)
@@ -133,6 +152,17 @@ class Account:
                 events = self.feed.total - total_before
                 self.rates.append(Sample(time.time(), events / (time.monotonic() - started)))
             self.ticks += 1
+
+    def _set_error(self, error: CoordError | None) -> None:
+        # What was read during an outage is no longer true. Its reads were also slow, which would delay the next ones.
+        if error is None and self._error is not None:
+            self.cache.clear()
+
+        self._error = error
+        if error is None:
+            self._unreachable.clear()
+        else:
+            self._unreachable.set()
 
     async def _check_connection(self) -> None:
         """Check that the cluster serves reads, and update `status`. Set `ended` if authentication was switched."""
@@ -237,13 +267,16 @@ class Accounts:
         """
         is_utf8 = password.encode("utf-8", "replace").decode() == password  # False if it contains surrogates
         if not (user and password and user.isprintable() and is_utf8):
-            raise AuthenticationFailed("invalid user or password")
+            raise AuthenticationFailed(_WRONG_LOGIN)
         if not await self.has_users():  # any password would be accepted
             raise AuthenticationFailed("this cluster has no users; reload the page")
 
         # Users may always read their own roles, so this request verifies only the password.
         async with aio.Client(user=user, password=password, **self._options) as client:
-            await client.auth.user_roles(user)
+            try:
+                await client.auth.user_roles(user)
+            except AuthenticationFailed as error:
+                raise AuthenticationFailed(_WRONG_LOGIN) from error
         return await self._account(user, password)
 
     async def _account(self, user: str | None, password: str | None) -> Account:

@@ -40,11 +40,14 @@ class ReadCache:
         self._entries: dict[Hashable, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def get[T](self, name: Hashable, read: Callable[[], Awaitable[T]], version: Hashable = None) -> T | None:
+    async def get[T](
+        self, name: Hashable, read: Callable[[], Awaitable[T]], version: Hashable = None, *, throttle: bool = True
+    ) -> T | None:
         """Return the latest result of `read`, or None if there is none yet. Wait at most `PATIENCE` for a new one.
 
         The read is repeated when `version` changes, the result is ten seconds old, or the read has failed. After a slow
-        read that succeeded, the next is postponed by a multiple of its duration.
+        read that succeeded, the next is postponed by a multiple of its duration. Pass ``throttle=False`` if it is slow
+        only because it waits for a member that is down.
 
         Raises:
             Exception: Any exception that the latest read raised.
@@ -57,7 +60,7 @@ class ReadCache:
         age = time.monotonic() - entry.finished
         outdated = entry.version != version or age >= _MAX_AGE or entry.error is not None
         throttled = entry.duration > PATIENCE and age < entry.duration * _IDLE_FACTOR and entry.error is None
-        if not entry.is_reading and outdated and not throttled:
+        if not entry.is_reading and outdated and not (throttle and throttled):
             entry.task = asyncio.create_task(self._refresh(entry, read, version))
             self._tasks.add(entry.task)
             entry.task.add_done_callback(self._tasks.discard)

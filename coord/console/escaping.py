@@ -12,10 +12,12 @@ from hashlib import blake2b
 from typing import Final
 
 _CHECKSUM_BYTES: Final = 4
+_COMBINING_RUN: Final = 8  # how far back a character is compared with those that it may combine with
 _MARK_LENGTH: Final = len("… #") + 2 * _CHECKSUM_BYTES
 
 # A stored backslash is escaped only where it would read as an escape, so that JSON and Windows paths stay legible.
 _LIKE_AN_ESCAPE: Final = r"\\(?=x[0-9a-f]{2})"
+_ESCAPE: Final = re.compile(rb"\\x([0-9a-f]{2})")
 _IN_A_LINE: Final = re.compile(rf"{_LIKE_AN_ESCAPE}|\A | \Z|(?<= ) |\n")
 _IN_A_BLOCK: Final = re.compile(rf"{_LIKE_AN_ESCAPE}|\A\n|\n\Z| (?=\n|\Z)")
 
@@ -59,6 +61,11 @@ def escape(text: str, *, multiline: bool = False) -> str:
     return _UNUSUAL.sub(_visible, ambiguous.sub(lambda match: _as_bytes(match[0]), text))
 
 
+def unescape(text: str) -> str:
+    """Return the name that `escape` shows as this text."""
+    return _decode(_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), to_bytes(text)))
+
+
 def message(value: object, limit: int = 500) -> str:
     """Format a sentence, such as an error. It may quote a result of `clip`, which is not escaped again."""
     text = str(value)
@@ -92,10 +99,12 @@ def _visible(match: re.Match[str]) -> str:
     """Escape the invisible characters in a match. An "é" that is not in its usual form would look like one that is."""
     is_normalized = unicodedata.is_normalized("NFC", match[0])
 
-    def is_visible(character: str) -> bool:
-        return character.isprintable() and not _BLANK.match(character) and (is_normalized or character.isascii())
-
-    return "".join(character if is_visible(character) else _as_bytes(character) for character in match[0])
+    shown: list[str] = []
+    for character in match[0]:
+        is_usual = is_normalized or unicodedata.is_normalized("NFC", "".join(shown[-_COMBINING_RUN:]) + character)
+        is_visible = is_usual and character.isprintable() and not _BLANK.match(character)
+        shown.append(character if is_visible else _as_bytes(character))
+    return "".join(shown)
 
 
 def _as_bytes(text: str) -> str:

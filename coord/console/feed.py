@@ -8,29 +8,29 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import unquote
 
 from coord import aio
-from coord._core.keys import as_text, prefix_end
+from coord._core.keys import prefix_end
 from coord.console.cache import PATIENCE
-from coord.console.escaping import clip
-from coord.console.key_ranges import EVERYTHING, KeyRange, covers, without_overlaps
+from coord.console.key_ranges import EVERYTHING, KeyRange, covers, within, without_overlaps
 from coord.console.listing import skipping_queues
 from coord.console.lock_index import LockIndex
 from coord.console.long_keys import abbreviate
 from coord.console.lost_services import LostServices
+from coord.console.masking import masked_value
 from coord.console.permissions import WriteAccess
 from coord.errors import AuthenticationFailed, Compacted, CoordError, PermissionDenied
+from coord.recipes._base.history.events import family_of, split_key
 from coord.recipes.config.schemas.index import SCHEMAS, SchemaIndex
+from coord.recipes.registry.instance import LEAVING, SERVICES_PREFIX, parse_instance
 from coord.types import Access, AsyncWatch, EventKind, WatchEvent
 
-SERVICES: Final = b"coord/services/"
 TAIL_LENGTH: Final = 5000
 
 _BACKFILL: Final = 200  # revisions to replay, so that a new console has something to show
 _MAX_DEPARTURES: Final = 200
 _MAX_RECIPE_NAME: Final = 24
-_MAX_KEY: Final = 2000
+_MAX_SERVICE_NAME: Final = 2000
 _PERMISSION_INTERVAL: Final = 2.0
 
 
@@ -168,21 +168,14 @@ class Feed:
         readable = (event for event in self.tail if covers(self.ranges, event.key, event.key + b"\0"))
         self.tail = deque(readable, maxlen=TAIL_LENGTH)
 
-        if not self.reads(SERVICES):
+        if not self.reads(SERVICES_PREFIX):
             self.departures.clear()
             self.lost_services = LostServices(self._client)
 
     async def _read_schemas(self) -> None:
         """Read the published schemas, as far as they lie in the readable ranges."""
-        after_schemas = SCHEMAS[:-1] + b"0"  # "0" follows "/"
-        for start, end in self.ranges:
-            # Intersect the range with that of the schemas. An end of b"\0" means no upper bound.
-            first = max(start, SCHEMAS)
-            last = after_schemas if end == b"\0" else min(end, after_schemas)
-            if first >= last:
-                continue
-
-            response = await self._client.range(first, range_end=last)
+        for start, end in within(self.ranges, SCHEMAS):
+            response = await self._client.range(start, range_end=end)
             for item in response.items:
                 self.schemas.add(item)
 
@@ -282,37 +275,33 @@ class Feed:
                 time=now,
                 kind=event.kind.value,
                 key=abbreviate(item.key),
-                value=abbreviate(item.value),
+                value=abbreviate(masked_value(item.key, item.value)),  # masked first, as the cut may hide the address
             )
         )
 
-        if item.key.startswith(b"coord/"):
-            recipe, _, _ = item.key.removeprefix(b"coord/")[:_MAX_RECIPE_NAME].partition(b"/")
-            self._versions[recipe] += 1
+        self._versions[family_of(item.key)[:_MAX_RECIPE_NAME]] += 1
 
         if now:  # the scan covers what happened before the watch began
             self.locks.apply(event)
 
-        is_instance = item.key.startswith(SERVICES) and b"/!" not in item.key  # "!" marks other keys, such as drains
-        if is_instance:
-            self._record_instance(event, now)
+        if item.key.startswith(SERVICES_PREFIX):
+            self._record_service_change(event, now)
 
-    def _record_instance(self, event: WatchEvent, now: float) -> None:
-        """Add an event of an instance's key to the departures and the lost services."""
-        quoted_service, _, instance = as_text(event.item.key[len(SERVICES) : _MAX_KEY]).partition("/")
-        service = unquote(quoted_service)
-
+    def _record_service_change(self, event: WatchEvent, now: float) -> None:
+        """Add an event of an instance or a drain to the departures and the lost services."""
         if event.kind is not EventKind.DELETE:
+            service, _ = split_key(event.item.key)
             self.lost_services.recheck(service)
             return
 
-        stored = event.previous.value if event.previous else b""
-        # An instance that deregisters itself stores this state before it deletes its key.
-        clean = b'"state":"leaving"' in stored
-        self.departures.appendleft(Departure(service=service, id=clip(instance), time=now, clean=clean))
+        if event.previous is None or (instance := parse_instance(event.previous)) is None:
+            return
 
+        clean = instance.state == LEAVING
+        service = instance.service[:_MAX_SERVICE_NAME]
+        self.departures.appendleft(Departure(service=service, id=instance.id, time=now, clean=clean))
         if now:  # an event of the backfill may be of any age
-            self.lost_services.add(service, instance, stored, now, clean=clean)
+            self.lost_services.add(instance, now, clean=clean)
 
 
 def _first_error(group: ExceptionGroup[CoordError]) -> CoordError | None:

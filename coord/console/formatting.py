@@ -16,6 +16,9 @@ from coord._core.redaction import with_masked_password
 from coord.console.escaping import clip, is_long, may_have_lost_bytes, message, to_bytes
 from coord.console.long_keys import abbreviate
 from coord.console.masking import MASK, address, masked_key
+from coord.errors import SpaceExceeded
+from coord.recipes.membership.shards import describe_shards
+from coord.recipes.queue.gate import describe_gate
 from coord.types import Contender, JobFailure, OwnerInfo, ProcessInfo
 
 _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
@@ -143,6 +146,13 @@ def sentence(text: str, limit: int = 400) -> str:
     return message(" ".join(with_masked_password(word, MASK) for word in words), limit)
 
 
+def explain(error: object) -> str:
+    """Format an error as a sentence that another one can follow."""
+    if isinstance(error, SpaceExceeded):
+        return "The database is full, so the cluster refuses writes. The Cluster page says how to free space."
+    return message(error).removesuffix(".") + "."
+
+
 def pretty(text: str) -> str:
     """Indent a JSON object or array, unless that would change more than spaces, for example by rounding a number."""
     try:
@@ -166,7 +176,10 @@ FILTERS: Final[dict[str, Any]] = {
     "address": address,
     "as_text": as_text,
     "clip": clip,
+    "describe_gate": describe_gate,
+    "describe_shards": describe_shards,
     "duration": duration,
+    "explain": explain,
     "format_time": format_time,
     "hex": "{:x}".format,
     "host_and_pid": host_and_pid,

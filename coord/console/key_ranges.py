@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from coord._core.keys import prefix_end
+
 type KeyRange = tuple[bytes, bytes]
 """A start key and a range end, as in etcd: an empty end means a single key, and a zero byte means no upper bound."""
 
@@ -41,6 +43,11 @@ def overlap(first: KeyRange, second: KeyRange) -> KeyRange | None:
     if not ends:
         return start, b"\0"
     return (start, min(ends)) if start < min(ends) else None
+
+
+def within(ranges: Iterable[KeyRange], prefix: bytes) -> list[KeyRange]:
+    """Return the parts of the ranges whose keys have this prefix."""
+    return [shared for keys in ranges if (shared := overlap(keys, (prefix, prefix_end(prefix))))]
 
 
 def _end_of(keys: KeyRange) -> bytes:

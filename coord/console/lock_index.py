@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import batched
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
 from coord import KeyValue, aio
 from coord.console.key_ranges import KeyRange
 from coord.console.listing import skipping_queues
 from coord.errors import PermissionDenied
+from coord.recipes._base.keys import wait_queue_of
+from coord.recipes.locks.graph import is_doubtful, may_contend
 from coord.types import EventKind, LockGraph, LockState, LockWait, WatchEvent
 
-_TICKET: Final = re.compile(rb"[0-9a-f]{1,16}-[0-9a-f]+")
 _CONCURRENCY: Final = 100
 
 
@@ -56,13 +55,13 @@ class LockIndex:
         lease_ids = await client.lease.list()
         leases = await _read_all(lease_ids, partial(client.lease.time_to_live, keys=True, timeout=None))
 
-        keys = [key for lease in leases for key in lease.keys if _may_contend(key, lease.id)]
+        keys = [key for lease in leases for key in lease.keys if may_contend(key)]
         items = await _read_all(keys, partial(client.get, timeout=None))
-        return [item for item in items if item is not None]
+        return [item for item in items if item is not None and wait_queue_of(item)]
 
     async def _read_range(self, keys: KeyRange) -> list[KeyValue]:
         """Read the contenders in a range. The watch reports what changes between the pages."""
-        return [item async for item in skipping_queues(self._client, keys) if _may_contend(item.key, item.lease)]
+        return [item async for item in skipping_queues(self._client, keys) if wait_queue_of(item)]
 
     def _add(self, items: Iterable[KeyValue]) -> None:
         """Add the result of a scan. Whatever the watch has reported meanwhile takes precedence."""
@@ -73,7 +72,7 @@ class LockIndex:
     def apply(self, event: WatchEvent) -> None:
         """Record an event, if it may concern a lock."""
         item = event.item
-        if event.kind is EventKind.PUT and _may_contend(item.key, item.lease):
+        if event.kind is EventKind.PUT and wait_queue_of(item):
             self._items[item.key] = item
         else:
             # The key was deleted, or overwritten with something that is not a contender.
@@ -90,39 +89,21 @@ class LockIndex:
         """The current graph."""
         if self._graph is None:
             graph = LockGraph.from_items(self._items.values(), self._revision)
-            self._graph = replace(graph, locks=tuple(map(_with_stored_name, graph.locks)))
-            self._cycles = self._graph.cycles()
+            self._graph = replace(graph, locks=tuple(map(self._with_stored_name, graph.locks)))
+            self._cycles = [cycle for cycle in self._graph.cycles() if not is_doubtful(cycle)]
         return self._graph
 
     @property
     def cycles(self) -> list[tuple[LockWait, ...]]:
-        """The deadlocks in `graph`."""
+        """The certain deadlocks in `graph`. The others are left to the findings, which explain the doubt."""
         _ = self.graph  # also computes the cycles, if the graph has changed
         return self._cycles
 
-
-def _with_stored_name(lock: LockState) -> LockState:
-    """Undo the escapes in a name that is not valid UTF-8, with which it would be the name of another lock."""
-    if "\\" not in lock.name:
-        return lock
-
-    key = lock.contenders[0].key
-    if lock.kind == "lock":
-        name, _, _ = key.rpartition(b"/")
-    else:
-        name = unquote_to_bytes(key.split(b"/")[2])  # the key begins with coord/KIND/NAME/
-    return replace(lock, name=name.decode("utf-8", "surrogateescape"))
-
-
-def _may_contend(key: bytes, lease: int) -> bool:
-    """Return whether a key may belong to a holder or a waiter.
-
-    The key of a lock names its lease, unless the lock was handed over. Such a key has the form ``<lease>-<n>``.
-    """
-    if not lease:
-        return False
-    _, _, tail = key.rpartition(b"/")
-    return tail.startswith(b"%x" % lease) or _TICKET.fullmatch(tail) is not None
+    def _with_stored_name(self, lock: LockState) -> LockState:
+        """Undo the escapes in a name that is not valid UTF-8, with which it would be the name of another lock."""
+        if "\\" not in lock.name or (queue_id := wait_queue_of(self._items[lock.contenders[0].key])) is None:
+            return lock
+        return replace(lock, name=queue_id.name.decode("utf-8", "surrogateescape"))
 
 
 async def _read_all[N, T](names: Sequence[N], read: Callable[[N], Awaitable[T]]) -> list[T]:

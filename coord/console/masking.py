@@ -9,13 +9,20 @@ from urllib.parse import unquote
 
 from coord._core.redaction import with_masked_password
 from coord.console.escaping import checksum, clip, escape, message, to_bytes
+from coord.recipes._base.history.actions import ACTIONS_PREFIX
+from coord.recipes._base.history.events import family_of
+from coord.recipes._base.keys import ROOT
 from coord.recipes.config.schemas.index import SchemaIndex
+from coord.recipes.queue.failure import CONSUMER_LOST
+from coord.recipes.registry import drain
+from coord.recipes.registry.instance import SERVICES_PREFIX
 
 MASK: Final = "••••••••"
-DRAINS: Final = b"/!drain/"
+DRAINS: Final = b"/" + drain.DRAINS
 
 _EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
 _FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
+_JSON_STRING: Final = re.compile(r'"((?:[^"\\]|\\.)*+)("?)', re.DOTALL)  # without the optional end, it is quadratic
 _CONTEXT: Final = 20
 _MAX_PLAIN: Final = 120
 
@@ -28,7 +35,7 @@ class Values:
         schemas: The published schemas.
         shown: Whether "Show values" is on.
         revealed: The keys with secrets that the viewer has asked for.
-        all_schemas: Whether the user may read all published schemas.
+        all_schemas: Whether the user may read all keys. A namespace can be any prefix, so a schema can be anywhere.
         searching: Whether `schemas` may still lack some of them.
     """
 
@@ -49,7 +56,7 @@ class Values:
 
         If `raised` is false, the text does not come from an exception, so all of it is treated as a value.
         """
-        if self.shown or not text:
+        if self.shown or text in ("", CONSUMER_LOST):
             return message(text, limit)
 
         match = _EXCEPTION_TYPE.match(text)
@@ -70,7 +77,9 @@ class Values:
 
     def stored(self, key: bytes, value: str | bytes, limit: int | None = 200, *, multiline: bool = False) -> str:
         """Format the value of a key or of a configuration field."""
-        return clip(value, limit, multiline=multiline) if self.shows(key, value) else MASK
+        if not self.shows(key, value):
+            return MASK
+        return clip(masked_value(key, to_bytes(value)), limit, multiline=multiline)
 
     def change(
         self, key: bytes, before: str | None, after: str | None, limit: int, *, review: bool = False
@@ -111,8 +120,8 @@ class Values:
         if self.all_schemas:
             return False
 
-        if key.startswith(b"coord/"):  # of coord's own keys, only the history of a configuration has its values
-            return key.startswith(b"coord/config/")
+        if key.startswith(ROOT):  # of coord's own keys, only the history of a configuration has its values
+            return family_of(key) == b"config"
         return b"/" in key and not self.schemas.knows(key)  # a field is always below a prefix
 
 
@@ -146,6 +155,18 @@ def masked_key(key: bytes) -> bytes:
     instance = unquote(quoted)
     masked = with_masked_password(instance, MASK)
     return key if masked == instance else service + drains + masked.encode()
+
+
+def masked_value(key: bytes, value: bytes) -> bytes:
+    """Return a value without the passwords of its addresses, if it is an instance, a drain or the record of an action.
+
+    The strings are masked in place, so that a record which is malformed or cut off is covered too.
+    """
+    if SERVICES_PREFIX not in key and ACTIONS_PREFIX not in key:  # in any namespace
+        return value
+
+    text = value.decode("utf-8", "surrogateescape")
+    return to_bytes(_JSON_STRING.sub(lambda match: f'"{with_masked_password(match[1], MASK)}{match[2]}', text))
 
 
 def address(value: str | bytes, limit: int = 120) -> str:

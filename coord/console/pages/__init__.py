@@ -5,7 +5,7 @@ name. A section that can change something also has `ACTIONS`. Read `services` fi
 
 ::
 
-    overview   the start page, and the numbers in the sidebar
+    overview   the start page, and the numbers of objects in the sidebar
     history    the list of events, and the data of a lock's timeline
     services   instances, departures and drains
     locks      holders, waiters and deadlocks, and revoking a lease

@@ -6,18 +6,18 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
-from urllib.parse import unquote
 
 from coord import aio
 from coord.console.escaping import clip
-from coord.console.feed import SERVICES
 from coord.console.formatting import who
 from coord.console.page import PageRequest, Paginated
+from coord.console.recipe_keys import purpose_of
 from coord.errors import AuthenticationFailed, CoordError, PermissionDenied
 from coord.types import ClusterMember, LeaseInfo, ServerStatus
 
 _LEASES_PER_PAGE: Final = 20
 _INSPECTED_KEYS: Final = 100
+_OWNERS: Final = {"instance": "Instance", "drain": "Drain", "claim": "Worker", "worker": "Worker"}  # by precedence
 
 
 class _MemberRow(NamedTuple):
@@ -34,7 +34,7 @@ async def cluster(page: PageRequest) -> dict[str, Any]:
     account = page.account
     # The cache returns None for a result that is still being read.
     members, ids = await asyncio.gather(
-        account.cache.get("members", lambda: _members(client), account.ticks),
+        account.cache.get("members", lambda: _members(client), account.ticks, throttle=False),
         account.cache.get("leases", lambda: _lease_ids(client), account.ticks),
     )
 
@@ -156,21 +156,12 @@ async def _lease(client: aio.Client, lease: int) -> LeaseInfo:
 
 def _service(lease: LeaseInfo) -> str:
     """Name the service, queue or periodic job that the first keys of a lease belong to, or return ""."""
-    keys = lease.keys[:_INSPECTED_KEYS]
-    for key in keys:
-        if key.startswith(SERVICES):
-            role = "Drain" if b"/!" in key else "Instance"
-            return f"{role} of {_name_in(key)}"
-
-    for key in keys:
-        if key.startswith((b"coord/queues/", b"coord/every/")):
-            return f"Worker of {_name_in(key)}"
+    purposes = [purpose for key in lease.keys[:_INSPECTED_KEYS] if (purpose := purpose_of(key))]
+    for role, title in _OWNERS.items():
+        for purpose in purposes:
+            if purpose.role == role:
+                return f"{title} of {clip(purpose.name)}"
     return ""
-
-
-def _name_in(key: bytes) -> str:
-    """Return NAME from a key of the form ``coord/RECIPE/NAME/...``."""
-    return clip(unquote(key.split(b"/")[2]))
 
 
 VIEWS = {"cluster": cluster}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -15,7 +14,9 @@ from coord.console.line_endings import restore_line_endings
 from coord.console.masking import MASK
 from coord.console.page import Action, Field, PageRequest, Prompt
 from coord.errors import ConfigConflict, ConfigInvalid, PermissionDenied, RevisionNotFound, UsageError
+from coord.recipes.config.edits import apply_texts
 from coord.recipes.config.history import entry_differences, rolled_back, secrets_changed_since, text_differences
+from coord.recipes.config.keys import KeyRanges
 from coord.types import ConfigDifference, HistoryEntry, StoredConfig
 
 _MAX_FIELDS: Final = 10_000
@@ -58,6 +59,7 @@ async def config(page: PageRequest) -> dict[str, Any]:
         diffs.append(_diff(page, entry_differences(history, previous or _NOTHING, entry)))
 
     return {
+        "name": page.client.config(page.text("name")).prefix,  # as in the findings
         "stored": stored,
         "key_of": partial(_key, page),
         "fields": fields,
@@ -65,7 +67,21 @@ async def config(page: PageRequest) -> dict[str, Any]:
         "history_denied": history_denied,
         **processes,
         "diffs": diffs,
+        "change_at": partial(_change_at, history),
     }
+
+
+def _change_at(history: Sequence[HistoryEntry], revision: int) -> str:
+    """Name the change whose values a process has read at a revision of the store."""
+    earlier = [entry for entry in history if entry.revision <= revision]
+    if not earlier:
+        return "earlier"
+
+    # Several direct writes in a row share one entry, which has the revision of the last.
+    following = history[len(earlier) :]
+    if following and not following[0].author:
+        return f"{earlier[-1].revision}, or a direct write after it"
+    return str(earlier[-1].revision)
 
 
 async def _processes(page: PageRequest) -> dict[str, Any]:
@@ -94,7 +110,7 @@ async def _stored(page: PageRequest) -> StoredConfig:
 
 
 def _key(page: PageRequest, field: str) -> bytes:
-    return page.raw("name").rstrip(b"/") + b"/" + to_bytes(field)
+    return KeyRanges(page.raw("name")).field_key(field)
 
 
 def _diff(
@@ -164,7 +180,8 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     # "edited" is set by `_edit`: the value comes from a text area, in which the browser normalizes line endings.
     if value is not None and "edited" in page.params:
         value = restore_line_endings(value, before or "")
-    below = sorted(path for path in stored.texts if path.startswith(name + "/")) if _replaces_below(value) else []
+    below = sorted(stored.texts.keys() - apply_texts(stored.texts, {name: value}).keys() - {name})
+    below = [path for path in below if path.startswith(name + "/")]  # a null above the field gives way too
     if value == before and not below:
         raise UsageError("the field has already been deleted" if value is None else "the field already has this value")
 
@@ -177,7 +194,7 @@ async def _confirm_save(page: PageRequest) -> Prompt:
         old = MASK
         _, new = shown_values.change(key, None, value, _MAX_REVIEWED_VALUE, review=True)
 
-    text = "Running programs pick this up immediately."
+    text = await _effect(page, key)
     if below:
         text += " The fields below it are deleted:"
     items = [clip(path) for path in below[:_MAX_DIFF]]
@@ -203,12 +220,16 @@ async def _confirm_save(page: PageRequest) -> Prompt:
     )
 
 
-def _replaces_below(value: str | None) -> bool:
-    """Return whether saving a value deletes the fields below it, as a deletion, a JSON object and null do."""
-    try:
-        return value is None or isinstance(json.loads(value), dict | None)
-    except ValueError, RecursionError:
-        return False
+async def _effect(page: PageRequest, key: bytes) -> str:
+    """Say who receives the change of a key, and whether anything has checked it."""
+    status = (await _processes(page))["status"]
+    if status is None or status.processes:
+        return "Running programs pick this up immediately."
+
+    text = "No running process reports that it uses this configuration."
+    if not page.values.schemas.knows(key):
+        text += " The field has no known type, so the change was not checked."
+    return text
 
 
 def _set_command(prefix: str, name: str, value: str | None, *, secret: bool) -> Command | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Any
-from urllib.parse import quote, unquote
 
 from coord.console.charts import wait_diagram
 from coord.console.commands import Command
@@ -11,7 +10,9 @@ from coord.console.escaping import clip, message
 from coord.console.formatting import duration, plural, who
 from coord.console.page import PAGE_SIZE, Action, PageRequest, Prompt
 from coord.console.pages.history import lock_history
+from coord.console.recipe_keys import purpose_of
 from coord.errors import LeaseNotFound, PermissionDenied
+from coord.recipes._base.keys import both_of, permits_of
 
 
 async def locks(page: PageRequest) -> dict[str, Any]:
@@ -70,8 +71,7 @@ async def lock(page: PageRequest) -> dict[str, Any]:
 def _may_read_lock(page: PageRequest) -> bool:
     """Return whether the user may read all keys that a lock with the page's name and kind can have."""
     name = page.raw("name")
-    quoted = quote(name, safe="").encode()
-    folders = {"lock": name, "rwlock": b"coord/rwlocks/" + quoted, "semaphore": b"coord/semaphores/" + quoted}
+    folders = {"lock": name, "rwlock": both_of(name), "semaphore": permits_of(name)}
     relevant = [folders[kind]] if (kind := page.text("kind")) in folders else folders.values()
     return all(page.account.feed.reads(folder.rstrip(b"/") + b"/") for folder in relevant)
 
@@ -116,11 +116,11 @@ async def _confirm_revoke(page: PageRequest) -> Prompt:
 
 def _describe(key: bytes) -> str:
     """Describe the key of a service instance or a claimed job. Return "" for any other key."""
-    match key.split(b"/"):
-        case [b"coord", b"services", name, instance] if not instance.startswith(b"!"):  # "!" marks a drain
-            return f"its instance of service {clip(unquote(name))}"
-        case [b"coord", b"queues", name, b"taken", b"by", _]:
-            return f"its claim on a job of queue {clip(unquote(name))}"
+    match purpose_of(key):
+        case ("instance", name):
+            return f"its instance of service {clip(name)}"
+        case ("claim", name):
+            return f"its claim on a job of queue {clip(name)}"
         case _:
             return ""
 

@@ -6,31 +6,60 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final, NamedTuple
 
-from coord import aio
+from coord import QueueGate, aio
 from coord.console.charts import Sample
 from coord.console.commands import Command
 from coord.console.escaping import clip
 from coord.console.formatting import plural
+from coord.console.listing import readable_names
 from coord.console.page import Action, PageRequest, Prompt
-from coord.errors import UsageError
-from coord.types import JobInfo, JobPage, QueueDepth
+from coord.errors import PermissionDenied, UsageError
+from coord.recipes.queue.storage import QueueKeys
+from coord.types import JobInfo, JobPage, JobState, QueueDepth
+
+_ENDED: Final = "the job has already ended, or is dead"
+
+
+class _State(NamedTuple):
+    """A queue. `gate` is what it waits for unless it is paused, and `depths` has the samples of its chart up to now."""
+
+    depth: QueueDepth
+    paused: bool
+    gate: QueueGate | None
+    depths: list[Sample]
 
 
 async def queues(page: PageRequest) -> dict[str, Any]:
     """List the queues and the periodic jobs."""
-    inventory = await page.account.inventory()
-    if inventory is None:
+    found = await _names(page)
+    if found is None:
         return {"queues": None, "jobs": None}
 
-    names = page.paginate([name for name in inventory.queues if page.matches(name)], size=20)
-    jobs = page.paginate([name for name in inventory.jobs if page.matches(name)], "jobs", size=20)
+    queue_names, job_names = found
+    names = page.paginate([name for name in queue_names if page.matches(name)], size=20)
+    jobs = page.paginate([name for name in job_names if page.matches(name)], "jobs", size=20)
     states, statuses = await asyncio.gather(
         _read_each(names.items, lambda name: _state(page, name)),
         _read_each(jobs.items, lambda name: page.client.periodic_job(name).status(1)),
     )
     return {"queues": names, "jobs": jobs, "states": states, "statuses": statuses}
+
+
+async def _names(page: PageRequest) -> tuple[Sequence[str], Sequence[str]] | None:
+    """Return the queues and the periodic jobs that the user may read, or None if they are still being read."""
+    feed = page.account.feed
+
+    async def read_some() -> tuple[Sequence[str], Sequence[str]]:
+        read = partial(readable_names, page.client, feed.ranges)
+        return await read(b"queues"), await read(b"every")
+
+    try:
+        inventory = await page.account.inventory()
+    except PermissionDenied:
+        return await page.account.cache.get("readable queues", read_some, feed.version(b"queues", b"every"))
+    return None if inventory is None else (inventory.queues, inventory.jobs)
 
 
 async def _read_each[T](names: Sequence[str], read: Callable[[str], Awaitable[T]]) -> dict[str, T | None]:
@@ -45,13 +74,13 @@ async def _read_each[T](names: Sequence[str], read: Callable[[str], Awaitable[T]
     return dict(zip(names, await asyncio.gather(*map(attempt, names)), strict=True))
 
 
-async def _state(page: PageRequest, name: str) -> tuple[QueueDepth, bool, list[Sample]]:
-    """Return the depth of a queue, whether it is paused, and the samples of its chart up to now."""
+async def _state(page: PageRequest, name: str) -> _State:
     queue = page.client.queue(name)
     depth = await queue.depth()
     paused = await queue.is_paused()
+    gate = None if paused else await queue.closed_gate()
     samples = [*page.account.depths.get(name, ()), Sample(time.time(), depth.total)]
-    return depth, paused, samples
+    return _State(depth=depth, paused=paused, gate=gate, depths=samples)
 
 
 async def queue(page: PageRequest) -> dict[str, Any]:
@@ -64,9 +93,16 @@ async def queue(page: PageRequest) -> dict[str, Any]:
     async def listed(state: str, read: Callable[..., Awaitable[JobPage]]) -> JobPage | None:
         """Read one page of the jobs in a state. Its cursor is in the URL parameter that is named after the state."""
         after = page.raw(state).decode(errors="replace") or None
-        return await cache.get((state, name, after), lambda: read(limit=20, after=after), version)
 
-    (depth, paused, depths), active, dead, waiting, delayed = await asyncio.gather(
+        async def read_page() -> JobPage:
+            found = await read(limit=20, after=after)
+            if after and not found.jobs:  # the last page has become empty, but earlier ones may have jobs
+                return await read(limit=20)
+            return found
+
+        return await cache.get((state, name, after), read_page, version)
+
+    state, active, dead, waiting, delayed = await asyncio.gather(
         _state(page, name),
         cache.get(("active", name), queue.in_progress, version),
         listed("dead", queue.dead_page),
@@ -75,9 +111,7 @@ async def queue(page: PageRequest) -> dict[str, Any]:
     )
 
     return {
-        "depth": depth,
-        "paused": paused,
-        "depths": depths,
+        **state._asdict(),
         "active": None if active is None else page.paginate(active, "active", size=20),
         "dead": dead,
         "waiting": waiting,
@@ -139,8 +173,11 @@ def _simple(group: str, verb: str, *, text: str, done: str, call: Callable[[Page
 
 async def _pause_queue(page: PageRequest, *, paused: bool) -> None:
     queue = page.client.queue(page.text("name"))
-    if await queue.is_paused() == paused:
-        raise UsageError("the queue is already paused" if paused else "the queue is not paused")
+    was_paused = await queue.is_paused()
+    if paused and was_paused:
+        raise UsageError("the queue is already paused")
+    if not paused and not was_paused and await queue.closed_gate() is None:
+        raise UsageError("the queue is not paused")
     await (queue.pause() if paused else queue.resume())
 
 
@@ -210,41 +247,72 @@ async def _dead_ids(queue: aio.Queue) -> list[str]:
 
 async def _confirm_cancel(page: PageRequest) -> Prompt:
     name = page.text("name")
-    job_id = page.text("id")
+    job = await _unfinished_job(page)
+
+    text = f"The job is deleted from {clip(name)} and is never delivered again."
+    warning = "This cannot be undone. A handler that is running may continue until it notices."
+    if job.successor:
+        warning += (
+            f" Its successor, job {clip(job.successor)}, does not wait for that, so both can run at the same time."
+            " To prevent this, cancel the successor first."
+        )
+    elif job.is_successor:
+        text += " It is a successor, so the work of its predecessor is not repeated."
+    else:
+        text += " Other jobs are not affected."
+
     return Prompt(
-        title=f"Cancel job {clip(job_id)}?",
+        title=f"Cancel job {clip(job.id)}?",
         button="Cancel job",
         dismiss="Keep job",
-        text=f"The job is deleted from {clip(name)} and is never delivered again. Other jobs are not affected.",
-        warning="This cannot be undone. A handler that is running may continue until it notices.",
-        command=Command("queue cancel", [name, job_id]),
+        text=text,
+        warning=warning,
+        command=Command("queue cancel", [name, job.id]),
+        state={"successor": job.successor},
     )
 
 
 async def _cancel(page: PageRequest) -> str:
     name = page.text("name")
-    job_id = page.text("id")
+    job = await _unfinished_job(page)
+    if job.successor not in ("", page.text("successor")):
+        raise UsageError("nothing was cancelled, because the job now has a successor that would start; try again")
 
-    cancelled = await page.client.queue(name).cancel(job_id, timeout=60)
-    if not cancelled:
-        raise UsageError("the job has already ended, or is dead")
-    return f"Cancelled job {clip(job_id)} of {clip(name)}"
+    if not await page.client.queue(name).cancel(job.id, timeout=60):
+        raise UsageError(_ENDED)
+    return f"Cancelled job {clip(job.id)} of {clip(name)}"
+
+
+async def _unfinished_job(page: PageRequest) -> JobInfo:
+    job_id = page.raw("id").decode(errors="replace")
+    job = await page.client.queue(page.text("name")).job(job_id, timeout=60)
+    if job is None or job.state is JobState.DEAD:
+        raise UsageError(_ENDED)
+    return job
 
 
 async def _confirm_purge(page: PageRequest) -> Prompt:
     name = page.text("name")
     depth = await page.client.queue(name).depth()
 
+    text = ""
     if "dead" in page.params:
         jobs = plural(depth.dead, "dead job")
         options = ["--dead"]
     else:
+        successors = await page.client.range(QueueKeys(name).successors, prefix=True, count_only=True)
+        if successors.count:
+            text = (
+                f"This includes {plural(successors.count, 'successor')}. A successor was added to repeat a job that "
+                "had already started, and that work is then not repeated."
+            )
         jobs = plural(depth.queued, "waiting job")
         options = []
 
     return Prompt(
         title=f"Delete {jobs} of {clip(name)}?",
         button="Delete",
+        text=text,
         warning="This cannot be undone. Jobs that arrive before you confirm are deleted too.",
         command=Command("queue purge", [name], options),
     )
@@ -274,7 +342,7 @@ ACTIONS = {
     "resume-queue": _simple(
         "queue",
         "resume",
-        text="Consumers take jobs again.",
+        text="Consumers take jobs again. If the queue has a gate, this opens it, even if its condition does not hold.",
         done="Resumed queue",
         call=partial(_pause_queue, paused=False),
     ),

@@ -6,7 +6,6 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
-from urllib.parse import quote
 
 from coord import Instance
 from coord._client.history.time_range import parse_duration
@@ -14,12 +13,11 @@ from coord._core.redaction import with_masked_password
 from coord.console.account import Account
 from coord.console.commands import Command
 from coord.console.escaping import checksum, clip, to_bytes
-from coord.console.feed import SERVICES
 from coord.console.masking import MASK, address
 from coord.console.page import Action, Field, PageRequest, Prompt
-from coord.console.pages.overview import findings_about
 from coord.console.service_summaries import ServiceSummary, read_summaries, state_of
 from coord.errors import PermissionDenied, UsageError
+from coord.recipes.registry.instance import service_prefix
 from coord.types import ProcessInfo
 
 
@@ -27,7 +25,7 @@ async def _owners(account: Account, service: str) -> dict[bytes, ProcessInfo]:
     """Return the process behind each instance of a service, by key, as far as the process keys name it."""
 
     def read_leases() -> dict[bytes, int]:
-        prefix = SERVICES + quote(service, safe="").encode() + b"/"
+        prefix = service_prefix(service)
         result = account.blocking_client.range(prefix, prefix=True)  # a keys-only read has no leases since etcd 3.7
         return {item.key: item.lease for item in result.items}
 
@@ -64,7 +62,7 @@ async def services(page: PageRequest) -> dict[str, Any]:
 
 
 async def service(page: PageRequest) -> dict[str, Any]:
-    """Show the findings, instances and drains of one service."""
+    """Show the instances and drains of one service."""
     name = page.text("name")
     drains = await page.client.drains(name).list()
     summaries = await read_summaries(page.account)
@@ -82,7 +80,6 @@ async def service(page: PageRequest) -> dict[str, Any]:
 
     departures = [departure for departure in page.account.feed.departures if departure.service == name]
     return {
-        "findings": await findings_about(page.account, "service", name),
         "instances": None if summaries is None else page.paginate(instances),
         "drains": page.paginate(drains, "drains", size=10),
         "departures": page.paginate(departures, "left", size=10),
@@ -107,18 +104,20 @@ async def _resolved(page: PageRequest) -> PageRequest:
     return page
 
 
-async def _target(page: PageRequest) -> str:
+def _describe(service: str, instance: str | None, at: str | None) -> str:
     """Describe what a drain applies to. An instance is named by its address too, because its ID is usually random."""
-    service = page.text("name")
-    selected = page.text("instance")
-    if not selected:
+    if not instance:
         return f"all instances of {clip(service)}"
+    if at:
+        return f"instance {address(instance)} at {address(at)} of {clip(service)}"
+    return f"instance {address(instance)} of {clip(service)}"
 
+
+async def _target(page: PageRequest) -> str:
+    """Describe what the drain in the request applies to."""
+    service = page.text("name")
     addresses = {drain.instance: drain.address for drain in await page.client.drains(service).list()}
-    addresses |= {instance.id: instance.address for instance in await page.client.registered(service)}
-    if known := addresses.get(selected):
-        return f"instance {address(selected)} at {address(known)} of {clip(service)}"
-    return f"instance {address(selected)} of {clip(service)}"
+    return _describe(service, page.text("instance"), addresses.get(page.text("instance")))
 
 
 def _arguments(page: PageRequest) -> list[str]:
@@ -127,9 +126,11 @@ def _arguments(page: PageRequest) -> list[str]:
 
 
 async def _confirm_drain(page: PageRequest) -> Prompt:
-    warning = "" if page.text("instance") else "Clients will find no instance of this service."
+    instance = await _selected(page)
+    warning = "" if instance else "Clients will find no instance of this service."
+    target = _describe(page.text("name"), page.text("instance"), instance.address if instance else None)
     return Prompt(
-        title=f"Drain {await _target(page)}?",
+        title=f"Drain {target}?",
         button="Drain",
         text="Drained instances stay registered, but receive no new requests. The drain survives a restart.",
         warning=warning,
@@ -138,7 +139,30 @@ async def _confirm_drain(page: PageRequest) -> Prompt:
             Field("duration", "Duration", hint="Such as 30m or 2h. Leave it empty to drain until further notice."),
         ],
         command=Command("drain add", _arguments(page), ["--reason=..."]),
+        state={"address": _reference(instance.address) if instance else None},
     )
+
+
+async def _selected(page: PageRequest) -> Instance | None:
+    """Return the instance to drain, or None for the whole service.
+
+    Once a dialog has named an address, that is what counts. An instance that restarts there usually has a new ID.
+
+    Raises:
+        UsageError: If there is no such instance.
+    """
+    if not page.text("instance"):
+        return None
+
+    registered = await page.client.registered(page.text("name"))
+    same_id = [instance for instance in registered if instance.id == page.text("instance")]
+    matching = same_id
+    if named := page.text("address"):
+        matching = [instance for instance in (*same_id, *registered) if _reference(instance.address) == named]
+
+    if not matching:
+        raise UsageError("nothing was drained, because the instance is no longer registered")
+    return matching[0]
 
 
 async def _drain(page: PageRequest) -> str:
@@ -146,10 +170,14 @@ async def _drain(page: PageRequest) -> str:
     if duration == 0:
         raise UsageError("the duration must be longer than 0")
 
-    target = await _target(page)
-    drains = page.client.drains(page.text("name"))
-    await drains.add(page.text("instance") or None, reason=page.text("reason"), duration=duration)
-    return f"Drained {target}: {clip(page.text('reason'))}"
+    reason = page.text("reason").strip()
+    if not reason:
+        raise UsageError("enter a reason, so that other operators know why it is drained")
+
+    service = page.text("name")
+    instance = await _selected(page)
+    drain = await page.client.drains(service).add(instance, reason=reason, duration=duration)
+    return f"Drained {_describe(service, drain.instance, drain.address)}: {clip(reason)}"
 
 
 async def _confirm_undrain(page: PageRequest) -> Prompt:

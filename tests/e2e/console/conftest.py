@@ -35,6 +35,12 @@ def client(endpoint: str) -> Iterator[coord.Client]:
 
 
 @pytest.fixture
+def quick_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes a mounted console repeat its checks several times a second."""
+    monkeypatch.setattr("coord.console.account.SAMPLE_INTERVAL", 0.2)
+
+
+@pytest.fixture
 def visit(browser: Browser):
     """Opens a page in a new browser profile. Script errors and violations of the CSP fail the test.
 

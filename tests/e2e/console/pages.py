@@ -47,6 +47,17 @@ def loaded(browser, path: str) -> str:
     return until(finished, f"{path} has loaded")
 
 
+def wait_for_text(browser, path: str, text: str) -> str:
+    """Return the HTML of a page once it contains a text."""
+    return until(lambda: page if text in (page := loaded(browser, path)) else None, f"{path} shows {text}")
+
+
+def confirm(browser, action: str, **fields: str):
+    """Open the dialog of an action, fill in its fields, and return the response to its confirmation."""
+    form = hidden_fields(loaded(browser, f"actions/{action}"))
+    return browser.post(f"actions/{action}", data=form | fields)
+
+
 def section(page: str, title: str) -> str:
     """Return the HTML of the section with this title."""
     return page.partition(f'aria-label="{title}"')[2].partition("</section>")[0]

@@ -24,7 +24,7 @@ import coord
 from coord.console import Console, lock_index
 from coord.types import Access
 from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted
-from tests.e2e.console.support import add_dead_job, contend
+from tests.e2e.console.support import add_dead_job, add_users, contend
 from tests.support.authority import Authority
 from tests.support.cli import run_cli
 from tests.support.servers import ROOT, Port
@@ -115,8 +115,8 @@ def test_the_locks_of_a_restricted_user_are_found_without_reading_all_jobs(store
     enable_users(store)
 
     # Count the keys that the scan examines, and let it read ten at a time.
-    examined = Mock(wraps=lock_index._may_contend)
-    monkeypatch.setattr(lock_index, "_may_contend", examined)
+    examined = Mock(wraps=lock_index.wait_queue_of)
+    monkeypatch.setattr(lock_index, "wait_queue_of", examined)
     monkeypatch.setattr("coord.console.listing._PAGE_WITH_VALUES", 10)
 
     with mounted(store) as browser:
@@ -233,6 +233,23 @@ def test_nobody_can_log_in_under_a_made_up_name_without_authentication(store):
     with mounted(store) as browser:
         form = hidden_fields(loaded(browser, "keys")) | {"user": "ana", "password": "wrong"}
         assert browser.post("login", data=form).status_code == 401
+
+
+def test_a_user_finds_the_queues_and_jobs_that_they_may_read(store):
+    for name in ("crashy", "eu/mail", "eu/post", "private"):
+        store.queue(name).put("item")
+        store.periodic_job(name).pause()
+    add_users(
+        store, ann=["coord/queues/crashy/", "coord/queues/eu", "coord/queues/private/jobs/", "coord/every/crashy/"]
+    )
+
+    with mounted(store) as browser:
+        assert "The user name or the password is wrong." in log_in(browser, "ann", "wrong").text
+        log_in(browser, "ann")
+        page = loaded(browser, "queues")
+
+    links = re.findall(r'href="/ops/(queue|job)\?name=([^"]*)"', page)
+    assert links == [("queue", "crashy"), ("queue", "eu/mail"), ("queue", "eu/post"), ("job", "crashy")]
 
 
 def test_a_restricted_user_can_open_a_readable_prefix(store):

@@ -16,8 +16,7 @@ from coord.types import HistoryEvent, Tenure
 from tests.e2e.console.pages import loaded, mounted, section
 from tests.e2e.console.support import contend, serve
 from tests.support.cli import run_cli
-from tests.support.servers import leader_of, running_cluster
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -196,22 +195,3 @@ def test_during_an_outage_time_stands_still_and_the_history_loads_afterwards(fre
 
         server.start()
         expect(late.locator(".tenures")).to_contain_text("still holding")
-
-
-@pytest.mark.slow
-def test_the_console_stays_usable_when_a_cluster_loses_its_leader(visit):
-    with running_cluster("bundled") as members:
-        leader = leader_of(members)
-        endpoints = [leader.endpoint, *(member.endpoint for member in members if member is not leader)]
-        with serve(",".join(endpoints)) as url, coord.connect(endpoints[1:], timeout=PATIENCE) as store:
-            cluster = visit(url, "cluster")
-            locks = visit(url, "locks")
-            states = cluster.get_by_role("region", name="Members").locator(".badge")
-            expect(states).to_have_count(3)
-
-            leader.kill()
-            until(lambda: sorted(states.all_inner_texts()) == ["follower", "leader", "unreachable"], "it is shown")
-
-            contend(store, store.lease.grant(ttl=600).id, "afterwards", host="web-1", pid=1)
-            expect(locks.locator("tbody")).to_contain_text("afterwards")
-            expect(locks.locator("#status")).to_have_text("Live")

@@ -107,6 +107,7 @@ def test_a_drained_instance_gets_no_requests(url, client, visit):
     expect(page.get_by_role("region", name="Recently left").get_by_text("deregistered")).to_have_count(2)
 
 
+@pytest.mark.same_on_etcd
 def test_a_dead_job_is_retried(url, client, visit):
     add_dead_job(client, "letters", item="dear ana", reason="mailbox full")
     page = visit(url, "queue?name=letters")
@@ -308,6 +309,7 @@ def test_the_cluster_page_names_the_bundled_server(sample, visit):
     expect(page.locator("#main")).to_contain_text(f"coord {coord.__version__} (API ")
 
 
+@pytest.mark.same_on_etcd
 def test_a_list_with_a_secret_is_revealed_edited_and_saved(url, client, visit):
     class Replica(BaseModel):
         host: str

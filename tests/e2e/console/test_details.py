@@ -121,11 +121,14 @@ def test_a_configuration_shows_who_has_applied_and_who_has_rejected_it(store):
 
     with (
         store.config("/app/", defaults={"workers": "one"}, author="lenient"),
-        store.config("/app/", defaults={"workers": 1}, author="strict"),
+        store.config("/app/", defaults={"workers": 1}, author="strict") as strict,
         mounted(store) as browser,
     ):
-        store.put("/app/workers", "eight")
+        accepted = store.config("/app/").update_stored({"workers": "8"}).revision
+        until(lambda: strict.current["workers"] == 8, "the change is applied")
+        store.config("/app/").update_stored({"workers": "eight"})
         until(lambda: states() == [("strict", "rejected"), ("lenient", "applied")], "both processes have reported")
+        assert f">{accepted}</td>" in section(loaded(browser, "config?name=/app/"), "Processes")
 
 
 def test_an_instance_shows_its_process_and_is_found_by_it(store):

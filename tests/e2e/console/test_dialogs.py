@@ -165,9 +165,9 @@ def test_a_deletion_is_called_one(url, client, visit):
     until(lambda: not client.config("/deleted/").stored().texts, "the field is deleted")
 
 
-@pytest.mark.parametrize(("value", "deletes"), [("text", False), ("{}", True)])
+@pytest.mark.parametrize(("value", "deletes"), [("text", False), ("{}", True), ('{"a":NaN}', False)])
 def test_the_review_names_the_fields_below_only_if_they_are_deleted(client, value, deletes):
-    config = client.config(f"/below-{deletes}/")
+    config = client.config(f"/below-{len(value)}/")
     config.update_stored({"db/host": "db1"})
 
     with mounted(client) as browser:
@@ -202,6 +202,39 @@ def test_a_drain_names_its_address_and_keeps_its_reason_after_a_refusal(url, cli
         assert drain.until == pytest.approx(drain.since + 1800, abs=1)
         assert "(console)" in drain.by
         assert "127.0.0.1:9002" in client.history("orders").events[-1].message
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1:9002", "amqp://app:hunter2@127.0.0.1:9002"])
+def test_a_drain_follows_its_address_through_a_restart_or_is_refused(client, address):
+    service = f"restarts-{len(address)}"
+    with mounted(client) as browser:
+        with client.register(service, address, id="first"):
+            dialog = loaded(browser, f"actions/drain?name={service}&instance=first")
+        assert "hunter2" not in dialog
+
+        def submit(reason: str) -> str:
+            return browser.post("actions/drain", data=hidden_fields(dialog) | {"reason": reason}).text
+
+        with client.register(service, "127.0.0.1:9003", id="first"):
+            assert "nothing was drained" in submit("crash loop")
+
+        with client.register(service, address, id="second"):
+            assert "enter a reason" in submit("   ")
+            assert client.drains(service).list() == []
+
+            assert submit("crash loop").startswith("Drained instance second")
+            assert not client.instances(service)
+
+
+def test_a_review_says_what_is_known_while_no_process_runs(client):
+    def review(prefix: str, field: str) -> str:
+        return browser.get(f"actions/save-field?name={prefix}&field={field}&value=eight").text
+
+    client.config("/stopped/", defaults={"workers": 1}).open().close()
+    with mounted(client) as browser:
+        assert "valid integer" in review("/stopped/", "workers")
+        assert "was not checked" in review("/never-started/", "workers")
+        assert "slashes only between two names" in review("/stopped/", "/workers")
 
 
 def test_a_break_is_attributed_to_the_console(url, client, visit):

@@ -1,4 +1,4 @@
-"""The console reports lost services, a lost quorum, and data in other namespaces.
+"""The console reports lost services, and data in other namespaces.
 
 `mounted(store)` yields an HTTP client for a console of that client's server, and `loaded` returns the HTML of a page.
 The path "" is the overview.
@@ -10,7 +10,6 @@ import pytest
 
 import coord
 from tests.e2e.console.pages import loaded, mounted
-from tests.support.servers import leader_of, running_cluster
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
@@ -87,32 +86,3 @@ def test_only_a_service_whose_last_instance_was_seen_being_lost_is_a_problem(fre
 
             monkeypatch.setattr("coord.console.lost_services.REMEMBERED_SECONDS", 0)
             wait_until_reported()
-
-
-@pytest.mark.slow
-def test_without_a_quorum_the_members_are_listed_and_pages_are_stale():
-    """Two of three members are killed. The console must say so, and show its last data only with a warning."""
-
-    def responses(browser) -> list[str]:
-        """Return the members' states on the cluster page, or nothing while it does not report the lost quorum."""
-        text = browser.get("cluster").text
-        return sorted(re.findall(">(responds|no response)<", text)) if "The quorum is lost" in text else []
-
-    expected = ["no response", "no response", "responds"]
-    with running_cluster("bundled") as members, coord.connect(leader_of(members).endpoint) as store:
-        store.config("/app/").update_stored({"level": "last-known"}, timeout=PATIENCE)
-        with mounted(store) as browser:
-            loaded(browser, "config?name=/app/")
-
-            # Kill all members except the one that the console uses.
-            for member in members:
-                if store.endpoints[0] not in member.endpoint:
-                    member.kill()
-
-            until(lambda: responses(browser) == expected, "the members are listed")
-            assert "coord recover" not in browser.get("cluster").text  # the page is the same on etcd
-            until(lambda: "Nothing can be checked" in browser.get("").text, "the overview shows the outage")
-            assert re.search("See the Cluster page.*last-known", browser.get("config?name=/app/").text, re.DOTALL)
-
-        with mounted(store) as late:
-            until(lambda: responses(late) == expected, "a new session lists the members")

@@ -123,7 +123,7 @@ def test_events_are_filtered_by_process_group_name_and_time(store):
     """A lock, a configuration and a queue have events. `names(query)` returns those that the filtered page lists."""
 
     def names(query: str) -> set[str]:
-        return set(re.findall(r"\?name=([\w/]+)\"", section(loaded(browser, f"history?{query}"), "Events")))
+        return set(re.findall(r"[?;]name=([\w/]+)\"", section(loaded(browser, f"history?{query}"), "Events")))
 
     hold_in_turn(store, "invoices")
     store.config("/app/", author="ann").update_stored({"level": "debug"})

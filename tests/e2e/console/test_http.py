@@ -24,7 +24,7 @@ import coord
 from coord.cli.inspection.ui import _open_browser
 from coord.console.commands import connection_options
 from coord.types import Access
-from tests.e2e.console.pages import hidden_fields, loaded, mounted
+from tests.e2e.console.pages import confirm, hidden_fields, loaded, mounted
 from tests.e2e.console.support import HTML, PAGES, add_dead_job, contend, hostile_data, sample_data, serve
 from tests.support.cli import run_cli
 from tests.support.waiting import PATIENCE, until
@@ -188,9 +188,8 @@ def test_a_stuck_job_is_traced_to_its_lock_and_freed(store):
 def test_the_actions_of_queues_jobs_and_services(store):
     """Each action is confirmed through its dialog, and its effect is checked through the client."""
 
-    def confirm(action: str, **fields: str) -> None:
-        form = hidden_fields(loaded(browser, f"actions/{action}"))
-        browser.post(f"actions/{action}", data=form | fields).raise_for_status()
+    def apply(action: str, **fields: str) -> None:
+        confirm(browser, action, **fields).raise_for_status()
 
     mail = store.queue("mail")
     job = store.periodic_job("backup")
@@ -199,23 +198,23 @@ def test_the_actions_of_queues_jobs_and_services(store):
 
     with mounted(store) as browser:
         for verb in ("pause", "resume"):
-            confirm(f"{verb}-queue?name=mail")
-            confirm(f"{verb}-job?name=backup")
+            apply(f"{verb}-queue?name=mail")
+            apply(f"{verb}-job?name=backup")
             assert mail.is_paused() == job.status().paused == (verb == "pause")
 
-        confirm("run-job?name=backup")
+        apply("run-job?name=backup")
         assert job.status().run_requested
 
         # Purging the dead jobs leaves the waiting one.
-        confirm("purge?name=mail&dead=1")
+        apply("purge?name=mail&dead=1")
         assert mail.depth().dead == 0
         assert mail.depth().queued == 1
 
-        confirm("purge?name=mail")
+        apply("purge?name=mail")
         assert not mail.depth().queued
 
         # The drain covers the whole service, so it names no instance, and it has an end.
-        confirm("drain?name=orders", reason="migration", duration="1h")
+        apply("drain?name=orders", reason="migration", duration="1h")
         assert [(drain.instance, bool(drain.until)) for drain in store.drains("orders").list()] == [(None, True)]
 
 
@@ -427,6 +426,7 @@ def test_the_commands_in_dialogs_have_the_same_effect(store, capsys):
         run_command_of(f"cancel?name=--key&id={team.queue('--key').waiting().jobs[0].id}")
         assert not team.queue("--key").depth().queued
 
+        team.put("coord/services/-h/-i", '{"address":"a:1"}')
         run_command_of("drain?name=-h&instance=-i")
         assert [drain.instance for drain in team.drains("-h").list()] == ["-i"]
 

@@ -26,7 +26,8 @@ from pydantic import (
 
 import coord
 from coord.console.long_keys import abbreviate
-from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, wait_for_text
+from tests.e2e.console.support import add_users
 from tests.support.cli import run_cli
 from tests.support.configs import run_once, wait_for_schemas
 from tests.support.waiting import until
@@ -96,6 +97,7 @@ def containers(secret: Any) -> dict[str, tuple[Any, Any]]:
     }
 
 
+@pytest.mark.same_on_etcd
 @pytest.mark.parametrize("secret", [SecretStr, SecretBytes, Secret[str], Secret[PostgresDsn], Token, Password])
 def test_no_response_contains_a_secret(store, secret):
     fields: dict[str, Any] = {"labels": (list[str], [])}
@@ -143,6 +145,7 @@ def test_a_secret_of_another_namespace_is_hidden(store, monkeypatch, namespace):
 
 
 @pytest.mark.parametrize("key", ["production//app/password", "coord/production//app/password", "/app/password"])
+@pytest.mark.same_on_etcd
 def test_a_possible_field_is_hidden_until_the_search_for_schemas_has_finished(store, monkeypatch, key):
     """A schema that calls a field plain proves nothing yet, because another version may call it secret."""
     monkeypatch.setattr("coord.console.feed.Feed._search_schemas", AsyncMock())
@@ -158,6 +161,7 @@ def test_a_possible_field_is_hidden_until_the_search_for_schemas_has_finished(st
     assert "Still searching" in dialog.text
 
 
+@pytest.mark.same_on_etcd
 def test_no_form_offers_to_reveal_a_drain(store, monkeypatch):
     """The form would contain the drain's key."""
     monkeypatch.setattr("coord.console.feed.Feed._search_schemas", AsyncMock())
@@ -195,6 +199,51 @@ def test_the_key_of_a_drain_is_shown_and_linked_without_its_password(store):
 
     assert all('id="version-' in page for page in opened)
     assert [index for index, page in enumerate(pages + opened) if "hunter2" in page] == []
+
+
+@pytest.mark.same_on_etcd
+@pytest.mark.parametrize("address", [SECRET, SECRET.replace("hunter2", "hunter2" * 300)], ids=["short", "long"])
+def test_the_records_of_instances_and_drains_are_shown_without_passwords(store, address):
+    with store.register("db", address, id="one") as registration, mounted(store) as browser:
+        store.drains("db").add(address, reason="update")
+        store.drains("db").remove(address)
+        store.drains("db").add(registration.instance, reason="update")
+
+        (action,) = store.range("coord/actions/", prefix=True).items
+        keys = ("coord/services/db/one", "coord/services/db/!drain/one", action.name)
+        pages = [loaded(browser, f"keys?key={key}") for key in keys]
+        pages.append(wait_for_text(browser, "tail", "!drain/one"))
+
+    assert all("postgres://app:" in page for page in pages)
+    assert not any("hunter2" in page for page in pages)
+
+
+@pytest.mark.same_on_etcd
+def test_a_secret_that_a_setup_script_has_stored_is_hidden_with_its_length(store):
+    model = create_model("Settings", password=(SecretStr, ...), level=(str, ...))
+    with mounted(store) as browser:
+        loaded(browser, "tail")
+        store.config("/app/", model).update({"password": "hunter2", "level": "harmless"})
+
+        pages = [wait_for_text(browser, "tail", "harmless")]
+        pages += [loaded(browser, path) for path in ("config?name=/app/", "keys?key=/app/password")]
+
+    assert "harmless" in pages[1]
+    assert not any("hunter2" in page or "7 B" in page for page in pages)
+
+
+def test_a_secret_is_hidden_from_a_user_who_may_not_read_the_types_of_its_namespace(fresh_server):
+    with coord.connect(fresh_server("--bcrypt-cost=4").endpoint) as store:
+        with coord.connect(store.endpoints, namespace="shop/") as shop:
+            shop.config("app/", Lenient).update({"password": "hunter2"})
+        add_users(store, ann=["shop/app/", "coord/"])
+
+        with mounted(store) as browser:
+            browser.post("login", data=hidden_fields(browser.get("").text) | {"user": "ann", "password": "secret"})
+            page = loaded(browser, "keys?key=shop/app/password")
+
+    assert "Reveal secret" in page
+    assert "hunter2" not in page
 
 
 def test_a_secret_stays_hidden_while_the_application_is_down(store, capsys, tmp_path):
@@ -255,6 +304,7 @@ def test_a_secret_stays_hidden_while_the_application_is_down(store, capsys, tmp_
 
 
 @pytest.mark.parametrize(("default", "shown"), [(SecretStr(""), False), ("", True)])
+@pytest.mark.same_on_etcd
 def test_without_a_model_the_defaults_say_whether_there_are_secrets(store, default, shown):
     store.config("/app/").update({"tokens": ["hunter2"], "unknown": "swordfish"})
 
@@ -282,6 +332,7 @@ class Application(BaseModel):
     owner: Annotated[Guest | Member, Field(discriminator="kind")] | None = None
 
 
+@pytest.mark.same_on_etcd
 def test_only_declared_fields_are_shown_even_if_a_process_accepts_any_key(store):
     texts = {"former": "hunter2", "db/former": "swordfish", "owner/kind": "member", "owner/name": "harmless"}
     store.config("/app/").update_stored(texts)
@@ -295,6 +346,7 @@ def test_only_declared_fields_are_shown_even_if_a_process_accepts_any_key(store)
     assert [text for text in ("hunter2", "swordfish", "harmless") if text in page] == ["harmless"]
 
 
+@pytest.mark.same_on_etcd
 def test_the_entries_of_an_ordered_map_are_shown_unless_they_are_secrets(store):
     class Routing(BaseModel):
         described: OrderedDict[str, str] = Field(description="The first match wins.")

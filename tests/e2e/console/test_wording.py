@@ -6,13 +6,15 @@
 import re
 from collections.abc import Iterator
 from unittest.mock import AsyncMock
+from urllib.parse import urlencode
 
 import pytest
 
 import coord
+from coord.console.escaping import clip
 from coord.errors import PermissionDenied, Unavailable
 from coord.types import ClusterMember
-from tests.e2e.console.pages import follow, loaded, mounted, section
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section
 from tests.support.waiting import PATIENCE, until
 
 
@@ -108,6 +110,40 @@ def test_the_history_can_leave_out_locks(store):
     assert "busy-lock" in everything
     assert "busy-lock" not in without_locks
     assert "orders" in without_locks
+
+
+def test_a_time_range_is_kept_between_the_history_and_a_lock(store):
+    with store.lock("ledger"), mounted(store) as browser:
+        lock = follow(browser, loaded(browser, "history?since=10m&until=now"), "ledger")
+        history = follow(browser, lock, "Events")
+        misspelled = loaded(browser, "lock?name=ledger&since=20.59&until=20.59")
+
+    for page in (lock, history):
+        assert re.search('name="since" value="10m".*name="until" value="now"', page, re.DOTALL)
+    assert "write 20:59" in misspelled
+
+
+def test_a_name_can_be_typed_as_it_is_shown(store):
+    def submit(path: str, form_id: str, **typed: str) -> str:
+        form = loaded(browser, path).partition(form_id)[2].partition("</form>")[0]
+        return loaded(browser, f"{path}?{urlencode(hidden_fields(form) | typed)}")
+
+    store.put("k/a\0b")
+    with store.lock("ledger"), mounted(store) as browser:
+        assert r">a\x00b</a>" in submit("keys", 'id="go-to"', prefix=r"k/a\x00b")
+        assert "acquired ledger" in submit("history", 'class="range"', name="ledger ")
+
+
+def test_only_the_ambiguous_character_of_a_word_is_escaped():
+    assert clip("\u095b\u0930\u0942\u0930\u0940") == "\\xe0\\xa5\\x9b\u0930\u0942\u0930\u0940"
+
+
+def test_an_election_without_candidates_is_not_called_a_free_lock(store):
+    with store.election("scheduler").lead():
+        pass
+
+    with mounted(store) as browser:
+        assert "has no leader" in loaded(browser, "lock?name=scheduler")
 
 
 def test_the_buttons_that_cancel_jobs_are_not_red(store):
