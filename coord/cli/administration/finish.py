@@ -88,6 +88,8 @@ def finish(
     if results := raise_counters(client, found, numbers):
         rows = ((str(name), str(before), str(after) if name in numbers else "") for name, before, after in results)
         output.table(("COUNTER", "FOUND", "NOW"), rows)
+    if is_unfinished and not new:
+        output.problem("Note: a counter that is newer than the data is not listed. Raise it with --new-counter.")
     if users:
         output.line(f"Users: {', '.join(users)}")
         output.line("Repeat any deletion of a user, and any change of a password or role, that is newer than the data.")
