@@ -87,11 +87,15 @@ def instance(number: int) -> Put:
     return Put(b"coord/services/s/i%d" % number, b'{"address":"host-%d.invalid:80"}' % number)
 
 
-async def pick_sticky(trial: Trial, n: int) -> None:
+async def pick_sticky(trial: Trial, n: int, *, familiar: bool = False) -> None:
     store_keys(trial.setup, map(instance, range(n)))
-    async with trial.connect().discover("s", balance="sticky") as view, trial.measuring(100):
-        for number in range(100):
-            await view.pick(f"user-{number}")
+    keys = [f"user-{number}" for number in range(100)]
+    async with trial.connect().discover("s", balance="sticky") as view:
+        for key in keys if familiar else keys[:1]:
+            await view.pick(key)
+        async with trial.measuring(len(keys)):
+            for key in keys:
+                await view.pick(key)
 
 
 async def replace_instance(trial: Trial, n: int) -> None:
@@ -100,6 +104,7 @@ async def replace_instance(trial: Trial, n: int) -> None:
         changes = view.changes()
         for _ in range(n):
             await anext(changes)
+        await view.pick()
         async with trial.measuring(50):
             for number in range(50):
                 trial.setup.txn().then(Delete(instance(number).key), instance(n + number)).commit()
@@ -178,6 +183,7 @@ WORKLOADS: dict[str, tuple[int, Workload]] = {
     "lock: a handover and an arrival, with n waiters": (1000, partial(hand_over, permits=1)),
     "semaphore of 10: a handover and an arrival, with n waiters": (300, partial(hand_over, permits=10)),
     "a `sticky` pick among n instances": (5000, pick_sticky),
+    "the same with a key that the view has seen": (5000, partial(pick_sticky, familiar=True)),
     "a pick after one of n instances is replaced": (5000, replace_instance),
     "a registration in a client that has n": (2000, register),
     "updating one of n fields": (10_000, partial(change_field, outside=False)),

@@ -198,6 +198,11 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
             self._available = (members, available)  # one tuple, so that other threads see both or neither
         return available
 
+    @property
+    def size(self) -> int:
+        """The number of `members`. Unlike those, it costs nothing after a change."""
+        return len(self._values)
+
     def held_addresses(self) -> dict[tuple[str, str], float]:
         """Return the services and addresses that have not been given up, each with the seconds for which that holds.
 

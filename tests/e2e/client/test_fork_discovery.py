@@ -51,7 +51,7 @@ with view.picked():
 
 THE_LOCK_IS_NOT_INHERITED = """
 view = client.discover("orders").open()
-picking = threading.Thread(target=view._picker._lock.acquire)
+picking = threading.Thread(target=view._mirror._lock.acquire)
 picking.start()
 picking.join()
 assert in_child(lambda: view.pick().service) == "orders"

@@ -8,9 +8,24 @@ failed call, `ejected(instances, now)` returns those to skip, and `next_end(now)
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.recipes.registry.ejections import Ejections
+from coord.recipes.registry import ejections as module
 
 INSTANCES = [b"a", b"b", b"c", b"d"]
+
+
+class Ejections(module.Ejections):
+    def _derive(self, usable, now):
+        ejected = module.Ejected(self)
+        for key in usable:
+            ejected.update(key, now, usable=True)
+        list(ejected.settle(len(usable)))
+        return ejected
+
+    def ejected(self, usable, now):
+        return self._derive(usable, now).keys
+
+    def next_end(self, now):
+        return self._derive(INSTANCES, now).next_end
 
 
 def test_each_ejection_is_longer_up_to_a_limit() -> None:
