@@ -1,6 +1,6 @@
 """Events that clients and recipes emit for metrics, tracing and logging. Subscribe with `add_listener`."""
 
-from coord._core.events import (
+from coord._core.event_types import (
     Acquired,
     AnyEvent,
     CallEnded,
@@ -9,8 +9,8 @@ from coord._core.events import (
     LimitsChanged,
     Lost,
     Released,
-    add_listener,
 )
+from coord._core.events import add_listener
 
 __all__ = [
     "Acquired",

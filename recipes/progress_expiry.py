@@ -15,8 +15,8 @@ it is first found idle, and is deleted only when that is due.
 from __future__ import annotations
 
 import json
+import os
 import re
-import secrets
 from collections import defaultdict
 from typing import Final
 
@@ -129,7 +129,7 @@ def _part_and_run(job: bytes, key: bytes) -> bytes:
 
 
 def _new_entry(key: bytes, at: float, suffix: bytes = b"") -> Put:
-    return Put(entry_key(at, secrets.token_hex(8).encode() + suffix), key)
+    return Put(entry_key(at, os.urandom(8).hex().encode() + suffix), key)
 
 
 def _unwritten(prefix: bytes, since: int = 0) -> Compare:

@@ -17,7 +17,15 @@ LISTING: Final = ROOT / "tests/style/api.txt"
 
 type Definition = tuple[Source, ast.stmt]
 
-_INTERNAL_SPECIAL_NAMES: Final = ("__attrs__", "__del__", "__init_subclass__", "__post_init__", "__repr__", "__slots__")
+_INTERNAL_SPECIAL_NAMES: Final = (
+    "__attrs__",
+    "__del__",
+    "__init_subclass__",
+    "__module__",
+    "__post_init__",
+    "__repr__",
+    "__slots__",
+)
 
 
 def public_names() -> Iterator[tuple[str, Source, str]]:
@@ -31,6 +39,11 @@ def public_names() -> Iterator[tuple[str, Source, str]]:
         assert isinstance(exported, ast.Assign)
         for name in ast.literal_eval(exported.value):
             yield f"{exporter.name}.{name}", *resolve(exporter, name)
+
+    errors = source("coord.errors")
+    for name, (where, _) in errors.imported.items():
+        if where.startswith("coord._errors") and not name.startswith("_"):
+            yield f"{errors.name}.{name}", *resolve(errors, name)
 
     # In these modules, every function and class without an underscore is public.
     modules = ["coord.errors"]
@@ -132,7 +145,7 @@ def class_lines(path: str, module: Source, node: ast.ClassDef) -> Iterator[str]:
         shown.pop("__init__", None)  # recipes are created with the functions of `coord`
 
     # Users depend on the bases of exceptions, and on the order of fields that they can pass by position.
-    is_error = module.name == "coord.errors"
+    is_error = module.name.startswith(("coord.errors", "coord._errors"))
     if is_error:
         yield f"{path}: class({', '.join(base_names(node))})"
     else:

@@ -5,10 +5,10 @@ A recipe runs on them unchanged, in its caller's thread or task. `coord._backend
 
 from __future__ import annotations
 
-import asyncio
 from abc import abstractmethod
 from collections.abc import Callable
 from typing import Self
+lazy import asyncio
 
 from coord._backend.backend import Backend
 from coord._backend.ledger import Ticket

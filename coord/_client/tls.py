@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
-import ssl
 from dataclasses import dataclass
 from pathlib import Path
+lazy import ssl
 
 from coord._core.log_queue import log_queue
 from coord._core.logs import SafeLogger, log_fields

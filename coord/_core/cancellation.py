@@ -9,12 +9,12 @@ A task that is handling one of those is unwinding too.
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import weakref
 from collections.abc import Iterator
 from types import AsyncGeneratorType, CoroutineType
 from typing import Any, Final
+lazy import asyncio
 
 from coord._core.subtasks import outermost, with_subtasks
 
@@ -25,9 +25,7 @@ class _Message(str):
     cancellations = 0
 
 
-_AWAITED: Final = (asyncio.Task, CoroutineType, AsyncGeneratorType)
-
-_messages: Final = weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.ref[_Message]]()
+_messages: Final[weakref.WeakKeyDictionary[asyncio.Task[Any], weakref.ref[_Message]]] = weakref.WeakKeyDictionary()
 
 
 def cancel(task: asyncio.Task[Any], reason: str) -> bool:
@@ -68,7 +66,8 @@ def _handled_by(task: asyncio.Task[Any]) -> Iterator[BaseException]:
             link = link.cr_await if isinstance(link, CoroutineType) else link.ag_await
         else:  # ``await`` wraps a task, a coroutine or a generator in an iterator
             wrapped = gc.get_referents(link)
-            link = next((inner for inner in wrapped if isinstance(inner, _AWAITED)), None)
+            awaited = (asyncio.Task, CoroutineType, AsyncGeneratorType)
+            link = next((inner for inner in wrapped if isinstance(inner, awaited)), None)
 
 
 def _message_of(task: asyncio.Task[Any]) -> _Message | None:

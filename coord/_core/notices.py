@@ -8,12 +8,12 @@ waiting threads, then each event loop once, and only then starts threads and cal
 from __future__ import annotations
 
 import _thread
-import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
+lazy import asyncio
 
 from coord._core import fork
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Mapping
-from hashlib import blake2b
 from typing import Final, NamedTuple
 from zlib import crc32
+lazy from hashlib import blake2b
 
 from coord._core.validation import check_number
 from coord.errors import UsageError

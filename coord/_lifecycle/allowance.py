@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final, Protocol
+lazy import asyncio
 
 from coord._core.waiting import OneShotEvent
 from coord._lifecycle.work import Work, running

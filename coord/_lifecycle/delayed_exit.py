@@ -23,12 +23,12 @@ close what they use.
 
 from __future__ import annotations
 
-import asyncio
 import signal
 import weakref
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Final
+lazy import asyncio
 
 from coord._core.waiting import shielded
 from coord._lifecycle import work
@@ -37,7 +37,7 @@ from coord._lifecycle.waits import waits
 EXIT_CODE: Final = 128 + signal.SIGTERM
 """The exit code that a shell reports for a process killed by SIGTERM."""
 
-_scope: Final = ContextVar[weakref.ref[asyncio.Future[Any]] | None]("coord_scope", default=None)
+_scope: Final[ContextVar[weakref.ref[asyncio.Future[Any]] | None]] = ContextVar("coord_scope", default=None)
 
 
 def enter_scope(end: asyncio.Future[Any]) -> None:
@@ -66,7 +66,7 @@ class DelayedExit:
         self._cancelled_blocks: set[asyncio.Task[Any]] = set()
         self._first_awaiters = {task: set(_awaiters(task)) for task in asyncio.all_tasks()}
         self._cancelled_tasks: asyncio.Future[set[asyncio.Task[Any]]] = self.loop.create_future()
-        self._last_task = _LastTask(self)
+        self._last_task = _start_last_task(self)
 
     def wait_for(self, end: asyncio.Future[Any], seconds: float) -> None:
         """Delay the exit until a scope has ended, but for no longer than `seconds`."""
@@ -171,20 +171,19 @@ def _awaiters(task: asyncio.Task[Any]) -> Iterator[asyncio.Task[Any]]:
             yield graph.future
 
 
-class _LastTask(asyncio.Task[None]):
-    """Notices the cleanup of `asyncio.run` during step 2, and keeps that from ending without the exit."""
+def _start_last_task(delayed: DelayedExit) -> asyncio.Task[None]:
+    """Start a task that notices the cleanup of `asyncio.run` in step 2, and keeps that from ending without the exit."""
 
-    def __init__(self, delayed: DelayedExit) -> None:
-        super().__init__(delayed._exit_after_cleanups(), name="coord-exit")
-        self._delayed = delayed
+    class LastTask(asyncio.Task[None]):  # at the top level, it would make blocking programs import asyncio
+        def cancel(self, msg: object = None) -> bool:
+            # Unlike a coroutine that cancels all tasks, `asyncio.run` does so while the loop is stopped.
+            if self.done() or self.get_loop().is_running() or not delayed._pending:
+                return super().cancel(msg)
 
-    def cancel(self, msg: object = None) -> bool:
-        # Unlike a coroutine that cancels all tasks, `asyncio.run` does so while the loop is stopped.
-        if self.done() or self.get_loop().is_running() or not self._delayed._pending:
-            return super().cancel(msg)
+            delayed._give_way()
+            return True
 
-        self._delayed._give_way()
-        return True
+    return LastTask(delayed._exit_after_cleanups(), name="coord-exit")
 
 
 _exits: Final = weakref.WeakSet[DelayedExit]()

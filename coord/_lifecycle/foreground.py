@@ -7,9 +7,9 @@ A loss of leadership cancels that subtask directly, so it is never delayed.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+lazy import asyncio
 
 from coord._core.subtasks import async_call_in_subtask, is_calling, shield_caller_from_anyio, shielded_from_anyio
 from coord._lifecycle.delayed_exit import DelayedExit, enter_scope

@@ -7,10 +7,10 @@ also to the tasks that the function has started, and is therefore delayed; see `
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Any
+lazy import asyncio
 
 from coord._core.callables import async_call, call
 from coord._core.subtasks import async_call_in_subtask, ended_itself, shield_callers_from_anyio, shielded_from_anyio

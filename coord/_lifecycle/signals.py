@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import signal
 import threading
 import time
@@ -11,6 +10,7 @@ from types import FrameType
 from typing import Any, Final
 
 from coord._core import fork
+from coord._core.loaded import loaded_class, running_loop
 from coord._lifecycle import work
 from coord._lifecycle.delayed_exit import begin_delayed_exit, raise_exit
 from coord._lifecycle.waits import waits
@@ -53,7 +53,7 @@ def _leave(*_: object) -> None:
     global _terminated_at
     _terminated_at = time.monotonic()
     signal.signal(signal.SIGTERM, _hurry)  # a second one must not interrupt the cleanup
-    loop = asyncio._get_running_loop()
+    loop = running_loop()
     is_busy = work.is_busy(loop)
     work.terminate()
 
@@ -152,7 +152,7 @@ def _belongs_to_loop(handler: object) -> bool:
     handler = _final_handler(handler)
 
     # No public function tells. uvloop installs a method of its loop, and asyncio a function that does nothing.
-    is_method_of_loop = isinstance(getattr(handler, "__self__", None), asyncio.AbstractEventLoop)
+    is_method_of_loop = isinstance(getattr(handler, "__self__", None), loaded_class("asyncio", "AbstractEventLoop"))
     return is_method_of_loop or getattr(handler, "__module__", None) == "asyncio.unix_events"
 
 

@@ -8,7 +8,6 @@ over its port: each listener generates new secrets, and reveals the second only 
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import socket
@@ -16,6 +15,7 @@ import stat
 import sys
 from pathlib import Path
 from typing import Any
+lazy import asyncio
 
 from coord._system import files, sockets
 

@@ -23,7 +23,9 @@ _sym_db = _symbol_database.Default()
 
 
 from coord._wire import mvcc_pb2 as coord_dot___wire_dot_mvcc__pb2
+coord_dot___wire_dot_mvcc__pb2.DESCRIPTOR
 from coord._wire import rpc_pb2 as coord_dot___wire_dot_rpc__pb2
+coord_dot___wire_dot_rpc__pb2.DESCRIPTOR
 
 
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1a\x63oord/_wire/election.proto\x12\x12\x63oord.v3electionpb\x1a\x16\x63oord/_wire/mvcc.proto\x1a\x15\x63oord/_wire/rpc.proto\"B\n\tLeaderKey\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x0b\n\x03rev\x18\x03 \x01(\x03\x12\r\n\x05lease\x18\x04 \x01(\x03\"=\n\x0f\x43\x61mpaignRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\x12\r\n\x05value\x18\x03 \x01(\x0c\"u\n\x10\x43\x61mpaignResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeader\x12-\n\x06leader\x18\x02 \x01(\x0b\x32\x1d.coord.v3electionpb.LeaderKey\"\x1d\n\rLeaderRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\"h\n\x0eLeaderResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeader\x12\"\n\x02kv\x18\x02 \x01(\x0b\x32\x16.coord.mvccpb.KeyValue\">\n\rResignRequest\x12-\n\x06leader\x18\x01 \x01(\x0b\x32\x1d.coord.v3electionpb.LeaderKey\"D\n\x0eResignResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeader\"O\n\x0fProclaimRequest\x12-\n\x06leader\x18\x01 \x01(\x0b\x32\x1d.coord.v3electionpb.LeaderKey\x12\r\n\x05value\x18\x02 \x01(\x0c\"F\n\x10ProclaimResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeaderb\x06proto3')

@@ -23,6 +23,7 @@ _sym_db = _symbol_database.Default()
 
 
 from coord._wire import rpc_pb2 as coord_dot___wire_dot_rpc__pb2
+coord_dot___wire_dot_rpc__pb2.DESCRIPTOR
 
 
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x63oord/_wire/lock.proto\x12\x0e\x63oord.v3lockpb\x1a\x15\x63oord/_wire/rpc.proto\"*\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x03\"O\n\x0cLockResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeader\x12\x0b\n\x03key\x18\x02 \x01(\x0c\"\x1c\n\rUnlockRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"D\n\x0eUnlockResponse\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32\".coord.etcdserverpb.ResponseHeaderb\x06proto3')

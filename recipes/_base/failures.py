@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from coord._core.subtasks import async_call_in_subtask, ended_itself
-
-SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
-"""Exceptions that signal a shutdown rather than a failure of the work in progress."""
 
 
 async def async_try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import os
 import posixpath
+import random
 import re
-import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
@@ -230,7 +231,7 @@ FOREIGN_LAYOUTS: Final[Mapping[str, ForeignLayout]] = {
         prefix=lambda service: f"traefik/http/services/{_label('traefik', service)}/loadBalancer/servers/",
         encode=_encode_traefik,
         decode=_decode_traefik,
-        new_id=lambda _: str(secrets.randbelow(10**18)),
+        new_id=lambda _: str(random.SystemRandom().randrange(10**18)),
         id="[0-9]+",
         suffix="/url",
         check=_check_traefik,
@@ -239,7 +240,7 @@ FOREIGN_LAYOUTS: Final[Mapping[str, ForeignLayout]] = {
         prefix=lambda service: f"/skydns/internal/coord/{_label('skydns', service)}/",
         encode=_encode_skydns,
         decode=_decode_skydns,
-        new_id=lambda _: secrets.token_hex(8),
+        new_id=lambda _: os.urandom(8).hex(),
         id="[a-z0-9-]+",
         check=_check_skydns,
     ),

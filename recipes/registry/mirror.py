@@ -20,7 +20,7 @@ from coord.errors import CallTimeout
 from coord.recipes._base.views.members import ChangeKind, MemberMirror, member_changes
 from coord.recipes._base.views.snapshot import Pairs
 from coord.recipes.registry.addresses import AddressIndex
-from coord.recipes.registry.drain import Drain, parse_drain
+from coord.recipes.registry.drain import DRAINS, Drain, parse_drain
 from coord.recipes.registry.instance import LEAVING, Instance, from_json, parse_instance, service_prefix
 from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.panic_mode import PANIC_SECONDS, PanicMode
@@ -260,6 +260,18 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
 
     def _changes(self, changed: Pairs[Instance], revision: int) -> list[InstanceChange]:
         return member_changes(changed, InstanceChange, revision)
+
+
+class OwnService(InstanceMirror):
+    """An instance's mirror of its own service. Unless it needs the other instances, it has only the drains."""
+
+    _reports_every_revision = True
+
+    def __init__(self, backend: Backend, service: str, *, with_instances: bool) -> None:
+        super().__init__(backend, service)
+        if not with_instances:
+            self._start += DRAINS
+            self._end = prefix_end(self._start)
 
 
 def _as_kept(instance: Instance) -> Instance:

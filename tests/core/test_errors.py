@@ -1,5 +1,6 @@
 """The exception hierarchy."""
 
+import inspect
 import re
 
 from coord import errors
@@ -21,8 +22,8 @@ def test_the_tree_in_the_docstring_matches_the_classes() -> None:
     class.
     """
     classes = [
-        value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, errors.CoordError)
+        value for _, value in inspect.getmembers(errors, inspect.isclass) if issubclass(value, errors.CoordError)
     ]
-    _root, *subclasses = classes
+    subclasses = [kind for kind in classes if kind is not errors.CoordError]
 
     assert documented_parents() == {kind.__name__: kind.__bases__[0].__name__ for kind in subclasses}

@@ -5,6 +5,7 @@ are any.
 """
 
 import ast
+import inspect
 from collections.abc import Iterator
 
 import pytest
@@ -13,7 +14,7 @@ from coord import errors
 from coord.errors import Compacted, CoordError, LeaseLost
 from tests.style.sources import Source, library, report, sample
 
-KINDS = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, CoordError)}
+KINDS = {name: kind for name, kind in inspect.getmembers(errors, inspect.isclass) if issubclass(kind, CoordError)}
 MAKERS = {"loss_type": LeaseLost, "error_mapping.error": Compacted}
 """Other functions that build an error from the same arguments."""
 OWN = {"write", "sent", "request"}  # arguments of `coord._wire.error_mapping.error` itself

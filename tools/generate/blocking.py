@@ -197,6 +197,8 @@ def imports(module: Source) -> Iterator[str]:
 
         if local in for_types:
             line = f"if TYPE_CHECKING:\n    {line}"
+        elif local in module.lazy:
+            line = f"lazy {line}"
         yield line
 
     # Whatever is not generated comes from the source module.

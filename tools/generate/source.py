@@ -21,6 +21,7 @@ class Source:
         defined: The module-level statements, by the name that they define.
         for_types: The imports under ``if TYPE_CHECKING``.
         imported: The module and the original name of each name that ``from … import`` provides.
+        lazy: Those of these names that are imported lazily.
     """
 
     def __init__(self, name: str, text: str) -> None:
@@ -35,10 +36,13 @@ class Source:
                 self.for_types += [node for node in block.body if isinstance(node, ast.ImportFrom)]
 
         self.imported: dict[str, tuple[str, str]] = {}
+        self.lazy: set[str] = set()
         for node in (*self.tree.body, *self.for_types):
             if isinstance(node, ast.ImportFrom):
                 for alias in node.names:
                     self.imported[alias.asname or alias.name] = (node.module or "", alias.name)
+                    if node.is_lazy:
+                        self.lazy.add(alias.asname or alias.name)
 
         self._line_offsets = [0]
         for line in self.bytes.splitlines(keepends=True):

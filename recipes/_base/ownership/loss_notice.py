@@ -11,10 +11,10 @@ A notice is a cancellation, or an error that the block's own call of its guard h
 
 from __future__ import annotations
 
-import asyncio
 import math
 import weakref
 from typing import Any, Final
+lazy import asyncio
 
 from coord._core import cancellation
 from coord.recipes._base.ownership.hold import call_weakly

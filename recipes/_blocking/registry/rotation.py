@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from coord._backend.backend import Backend
 from coord._core import fork
 from coord._core.atomic import AtomicFlag
 from coord._core.durations import Duration, at_least_zero, timeout_seconds
@@ -15,9 +16,10 @@ from coord._core.process_local import ProcessLocal
 from coord._core.waiting import Mailbox, runner_of_caller
 from coord.errors import ClosedError, UsageError
 from coord.recipes._base.recipe import Background, RecipeClient
-from coord.recipes._blocking.membership.partitioner import Partitioner
 from coord.recipes.registry.instance import Instance
 from coord.recipes.registry.rotation import Standing
+lazy from coord.recipes._blocking.membership.partitioner import Partitioner
+lazy from coord.recipes.registry.mirror import OwnService
 
 
 class RotationEvent(Checked, ProcessLocal):
@@ -120,11 +122,13 @@ class Rotation:
 
     def _watch_if_needed(self) -> None:
         if self._needs_watch and self._run and self._generation == fork.generation() and self._watch_started.try_set():
+            # The lazy name is used here, so that the caller imports it, and not the background task.
+            new_mirror = partial(OwnService, service=self.standing.service, with_instances=self.partitioner is not None)
             with suppress(RuntimeError):  # the event loop is closed
-                self._run(self._start_watch)
+                self._run(partial(self._start_watch, new_mirror))
 
-    def _start_watch(self) -> None:
-        follow = partial(self.standing.follow, with_instances=self.partitioner is not None)
+    def _start_watch(self, new_mirror: Callable[[Backend], OwnService]) -> None:
+        follow = partial(self.standing.follow, new_mirror)
         with suppress(ClosedError):
             self._watch = self._client._background(follow, name=f"follow the drains of {self.standing.service!r}")
             if self._closed:
