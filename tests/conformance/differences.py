@@ -57,6 +57,7 @@ DIFFERENCES: tuple[Difference, ...] = (
         'While authentication is disabled, a gRPC request with a login token gets "invalid auth token", so that a '
         "client stores nothing on a server that has lost its users. After `auth disable`, coord's client and etcd's "
         "Go client drop their tokens by themselves. etcd ignores the token.",
+        ("/etcdserverpb.Auth/AuthDisable",),
     ),
     Difference(
         "ids after losing the data",
