@@ -1,6 +1,6 @@
 """Every secret type of the installed pydantic is recognized. One that is not would be shown and recorded."""
 
-import pydantic
+import pydantic.types
 import pytest
 
 from coord.recipes.config.model.nodes import UNTYPED
