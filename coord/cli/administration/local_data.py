@@ -21,7 +21,7 @@ def restore_local(server: LocalServer, file: Path, *, check_hash: bool, bump_rev
         check_records(database)
 
     with server.stopped():
-        # After a crash between the renames below, `refuse_misplaced_directory` finds this and prevents an empty start.
+        # `LocalServer` starts nothing if it finds only ``member.*``, as after a crash between the renames below.
         staging = server.data / "member.restoring"
         shutil.rmtree(staging, ignore_errors=True)
         try:

@@ -1,5 +1,6 @@
 """Restoring and retiring the local server. `local` runs the `coord` command with the test's own local server."""
 
+import errno
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ import coord
 from coord._client.local_server import LocalServer
 from coord.cli.administration import local_data
 from coord.errors import CallTimeout, LocalServerError
+from coord.server.snapshot import restore
 from tests.support.cli import CliResult, run_cli
 from tests.support.waiting import PATIENCE
 
@@ -41,6 +43,25 @@ def test_a_retired_server_stays_down_until_its_snapshot_is_restored(local: Local
         LocalServer().ensure()
     assert "already been retired" in local("local stop --retire backup.db").err
 
+    assert local("snapshot restore backup.db --local").code == 0
+    assert local("get apples --print-value-only").out == "12\n"
+
+
+@pytest.mark.parametrize("command", ["local stop --retire backup.db", "snapshot restore backup.db --local"])
+def test_an_interrupted_command_leaves_no_empty_server(local: Local, command: str) -> None:
+    local("put apples 12")
+    local("snapshot save backup.db")
+
+    def set_aside(member: Path) -> Path:
+        restore.set_aside(member)
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(local_data, "set_aside", set_aside)
+        assert local(command).code == 1
+
+    with pytest.raises(LocalServerError, match="coord snapshot restore"):
+        LocalServer().ensure()
     assert local("snapshot restore backup.db --local").code == 0
     assert local("get apples --print-value-only").out == "12\n"
 
