@@ -12,8 +12,8 @@ from coord.server.config.security import Security
 from coord.server.config.urls import parse_url
 
 _TRUST_THE_NETWORK = (
-    'If you trust the whole network, pass --insecure, set ETCD_INSECURE=true, or put "insecure: true" into the '
-    "configuration file."
+    "If you trust the whole network, pass --insecure or set ETCD_INSECURE=true. "
+    'With --config-file, put "insecure: true" into that file instead.'
 )
 
 
