@@ -24,7 +24,7 @@ from tests.support.waiting import retry_until_response, until
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(600)]
 
 INIT = guide("1. Create the keys and the configuration")
-RETIRE = guide("2. Retire the old server, and save its data")
+RETIRE = code_blocks("local-server.md", "Retire it")[0]
 ADD_USER, FINISH, DOCTOR, *_ = map(str.strip, code_blocks("etcd.md", "7. Connect the applications"))
 
 STATUS = code_blocks("repair-etcd.md", "Repair an etcd cluster")[0]
