@@ -144,7 +144,7 @@ def test_a_request_for_the_cluster_page_does_not_wait_out_an_outage(store, monke
 
     async def hang(*_, **__):
         is_reading.set()
-        await asyncio.Event().wait()
+        await asyncio.sleep(2 * PATIENCE)
 
     with mounted(store) as browser:
         loaded(browser, "cluster")
@@ -160,7 +160,7 @@ def test_a_request_for_the_cluster_page_does_not_wait_out_an_outage(store, monke
 def test_two_calls_on_one_thread_of_a_pool_are_no_certain_deadlock(store):
     with ThreadPoolExecutor(1) as pool, mounted(store) as browser:
         held = pool.submit(store.lock("report").acquire).result()
-        second = pool.submit(store.lock("report").acquire, timeout=PATIENCE)
+        second = pool.submit(store.lock("report").acquire, timeout=600)
         try:
             pages = [wait_for_text(browser, path, "unless other code releases") for path in ("", "lock?name=report")]
             assert "1 waiting" in loaded(browser, "locks")
