@@ -278,10 +278,21 @@ def test_changes() -> None:
 
 def test_the_number_of_requests_for_joining_a_group() -> None:
     sandbox = Sandbox()
-    _, member = join_group(sandbox, number=1)
+    part, member = join_group(sandbox, number=1, shards=250)
 
-    # Two reads, and then one claim for each of the 4 shards. The keeper puts the member's key.
-    assert len(member.client.requests) == 2 + 4
+    # Two reads, and then one claim for each hundred shards. The keeper puts the member's key.
+    assert len(member.client.requests) == 2 + 3
+    assert len(part.owned) == 250
+
+
+def test_a_shard_that_cannot_be_claimed_does_not_hold_up_the_others() -> None:
+    """The members overlook the foreign key below shard 2, but it makes that shard's claim fail."""
+    sandbox = Sandbox()
+    sandbox.server.put(GROUP + b"shards/4/2/foreign", b"")
+    part, _ = join_group(sandbox, number=1)
+
+    assert sorted(part.owned) == [0, 1, 3]
+    assert len(sandbox.server.keys(GROUP + b"shards/")) == 3 + 1
 
 
 @pytest.fixture
@@ -351,6 +362,12 @@ class SlowClient(Client):
         return response
 
 
+@pytest.fixture
+def single_claims(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(partitioner, "_MAX_BATCH", 1)
+
+
+@pytest.mark.usefixtures("single_claims")
 def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
     """Each claim of a `SlowClient` takes 0.1 s, so only about 20 of the 40 shards fit into the timeout of 2 s."""
     sandbox = Sandbox()
@@ -364,6 +381,7 @@ def test_joining_ends_in_time_and_claims_the_rest_later() -> None:
     assert sorted(part.owned) == list(range(40))
 
 
+@pytest.mark.usefixtures("single_claims")
 def test_long_series_of_claims_are_interrupted() -> None:
     """A member claims shards for about 1 s at a time, so one step of its background task gets about 10 of them."""
     sandbox = Sandbox()
