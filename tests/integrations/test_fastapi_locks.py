@@ -327,5 +327,39 @@ def test_a_def_endpoint_cannot_make_a_call_that_does_nothing(dependency):
         held.check()
         return anyio.from_thread.run(held.put, "paid").succeeded
 
+    @app.get("/thread")
+    async def pay_in_thread(held: Annotated[Any, Depends(getattr(coordinator, dependency)("orders"))]):
+        loop = asyncio.get_running_loop()
+
+        # AnyIO does not know this thread, so it has no other way.
+        def work():
+            return asyncio.run_coroutine_threadsafe(held.put("paid"), loop).result().succeeded
+
+        return await held.to_thread(work)
+
     with TestClient(app) as http:
         assert http.get("/").json() is True
+        assert http.get("/thread").json() is True
+
+
+def test_a_def_endpoint_cannot_make_such_a_call_through_the_client(coord_client):
+    coordinator = Coord()
+    app = FastAPI(lifespan=coordinator.lifespan)
+
+    @app.get("/")
+    def pay(client: Annotated[Any, Depends(coordinator.client)]):
+        for put in (client.put, client.queue("mail").put, coord.aio.queue("mail").put):
+            with pytest.raises(coord.UsageError, match=r"anyio\.from_thread\.run"):
+                put("paid")
+
+        with coord.lock("blocking") as held:
+            held.put("paid", "yes")
+        return anyio.from_thread.run(client.get, "paid").text
+
+    @app.get("/other")
+    def own_loop(_settings: Annotated[Any, Depends(coordinator.config("/shop/", dict))]):
+        return asyncio.run(coord.aio.queue("mail").put("paid"))
+
+    with TestClient(app) as http:
+        assert http.get("/").json() == "yes"
+        assert http.get("/other").status_code == 200
