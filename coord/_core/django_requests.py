@@ -24,15 +24,19 @@ def lists_middleware() -> bool:
 
 def open_transactions() -> list[Any]:
     """Return this thread's connections that will commit or roll back. That of a `TestCase` never commits."""
+    return [connection for connection in _in_transaction() if not connection.atomic_blocks[0]._from_testcase]
+
+
+def is_in_atomic_block() -> bool:
+    """Return whether the application has opened a transaction, or would have done so outside a `TestCase`."""
+    return any(not connection.atomic_blocks[-1]._from_testcase for connection in _in_transaction())
+
+
+def _in_transaction() -> list[Any]:
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None:
         return []
-
-    return [
-        connection
-        for connection in connections.all(initialized_only=True)
-        if connection.atomic_blocks and not connection.atomic_blocks[0]._from_testcase
-    ]
+    return [connection for connection in connections.all(initialized_only=True) if connection.atomic_blocks]
 
 
 def is_unrendered(result: Any) -> bool:

@@ -3,6 +3,8 @@
 `check_server` is the system check, which returns a list of warnings. `coord_client` makes a running server the default.
 """
 
+import subprocess
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -118,3 +120,41 @@ def test_a_command_that_can_never_run_is_refused_instead_of_retried(coord_client
 def test_uses_database_refuses_a_function_whose_body_runs_after_the_call(function, message):
     with pytest.raises(coord.UsageError, match=message):
         uses_database(function)
+
+
+def test_a_test_case_is_refused_what_production_is_refused():
+    """Otherwise a project without the middleware would pass its tests. It needs a process with its own settings."""
+    program = """
+import django, coord
+from django.conf import settings
+from django.http import HttpResponse
+from django.test import TestCase
+from django.urls import path
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "ATOMIC_REQUESTS": True}
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test", DATABASES={"default": database})
+django.setup()
+from django.db.transaction import non_atomic_requests
+
+coord.configure("memory://")
+locked = coord.lock("stock")
+urlpatterns = [
+    path("atomic", locked(lambda request: HttpResponse())),
+    path("plain", non_atomic_requests(locked(lambda request: HttpResponse()))),
+]
+
+class Test(TestCase):
+    def runTest(self):
+        self.assertEqual(self.client.get("/plain").status_code, 200)
+        self.assertRaisesRegex(coord.UsageError, "LockMiddleware", self.client.get, "/atomic")
+
+        middleware = self.settings(MIDDLEWARE=["coord.integrations.django.LockMiddleware"])
+        with middleware, self.captureOnCommitCallbacks() as callbacks:
+            self.assertEqual(self.client_class().get("/atomic").status_code, 200)
+        self.assertEqual((callbacks, locked.locked()), ([], False))
+
+import unittest
+unittest.main(defaultTest="Test")
+"""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stderr

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
+from django.urls import set_urlconf
 
 import coord
 
@@ -31,6 +32,7 @@ class OpenTransaction:
 
 @pytest.fixture(autouse=True)
 def in_transaction(coord_client, monkeypatch):
+    set_urlconf(None)  # another test may have left a request unfinished
     monkeypatch.setattr("coord._core.django_requests.open_transactions", lambda: [OpenTransaction()])
 
 
@@ -120,6 +122,22 @@ def test_a_lock_that_overlaps_with_a_kept_one_is_refused():
         return coord.lock("a").locked()
 
     assert in_request(request)
+
+
+def test_a_kept_write_lock_serves_a_reader():
+    prices = coord.rwlock("prices")
+
+    def request():
+        with prices.write():
+            pass
+        with prices.read(), ThreadPoolExecutor() as threads:
+            assert not threads.submit(prices.read().acquire, blocking=False).result()
+        with prices.write():
+            pass
+        return len(prices.contenders())
+
+    assert in_request(request) == 1
+    assert not prices.contenders()
 
 
 def test_a_nested_block_leaves_the_second_call_its_lock():

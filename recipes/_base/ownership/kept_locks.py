@@ -5,9 +5,13 @@
 * A block or a decorated function that ends inside a transaction keeps its lock until that transaction has ended.
 * A decorated function that returns an unrendered response keeps its lock until that is rendered.
 * ``release()`` is always immediate.
-* A request that acquires a kept lock again gets the same guard. Releasing it first would let another request read
-  what this one has not committed. For the same reason, a lock that only overlaps with a kept one is refused.
+* A request that acquires a kept lock again, or the read side of a kept write lock, gets the same guard. Releasing it
+  first would let another request read what this one has not committed. For the same reason, a lock that only overlaps
+  with a kept one is refused.
 * Without the middleware, nothing would release a lock after a rollback, so a lock that had to be kept is refused.
+
+A block cannot see what its view returns, so it does not wait for the rendering. Keeping every lock until then would
+hold the locks of a loop, and of any view that writes and then shows a page, although no transaction needs them.
 
 A guard of asyncio is never kept: no transaction can surround a coroutine, and its event loop may end with the view.
 """
@@ -76,7 +80,7 @@ class KeptLocks:
             if guard._hold.backend is not backend or not _overlaps(guard, terms.scopes):
                 continue
 
-            if (guard._terms.identity, guard._terms.acquirer) == (terms.identity, terms.acquirer):
+            if guard._terms.identity in (terms.identity, terms.covered_by) and guard._terms.acquirer == terms.acquirer:
                 guard.check()
                 del self._threads[guard]
                 return guard
@@ -162,7 +166,7 @@ def _lacks_middleware() -> bool:
 
 def refuse_late_commit(guard: Any) -> None:
     """Raise `UsageError` if a request would commit after the guard's block, and has nothing to keep the lock."""
-    if _lacks_middleware() and django_requests.open_transactions() and guard._is_only_protection():
+    if _lacks_middleware() and django_requests.is_in_atomic_block() and guard._is_only_protection():
         raise UsageError(f"this request would commit after {guard._label} has been released; {_ADD_MIDDLEWARE}")
 
 

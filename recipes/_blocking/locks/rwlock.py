@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from typing import Final, Self
 
 from coord._backend.backend import Backend
@@ -42,6 +42,9 @@ class ReadLock(_Side):
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return LockQueue(backend, self._key, "read")
+
+    def _covered_by(self) -> Hashable:
+        return WriteLock(self._client, self._key)._identity()
 
 
 class WriteLock(_Side):

@@ -67,6 +67,16 @@ class report_cancellation(MiddlewareMixin):
         return await super().__acall__(request)
 
 
+def outer_transaction(get_response):
+    def handle(request):
+        with transaction.atomic():
+            response = get_response(request)
+            transaction.set_rollback("undo" in request.GET)
+            return response
+
+    return handle
+
+
 def increment():
     connection.cursor().execute("UPDATE stock SET amount = amount + 1")
     return HttpResponse()
@@ -266,6 +276,22 @@ def test_a_lock_that_cannot_be_kept_is_refused(shop: Shop, client: coord.Client)
     for path in ("/fenced", "/permit", "/own_transaction"):
         assert http_get(shop.port, path)[0] == 200, path
     assert shop.amount() == 3
+
+
+@pytest.mark.parametrize(
+    "middleware", ["shop.outer_transaction coord.integrations.django.LockMiddleware"], ids=["outer transaction"]
+)
+def test_the_lock_outlasts_the_transaction_of_an_earlier_middleware(shop: Shop, client: coord.Client) -> None:
+    with shop.paused("/block") as request:
+        assert client.lock("stock").locked()
+    with closing(request):
+        assert request.getresponse().status == 200
+    assert not client.lock("stock").locked()
+
+    for path, status in [("/block?undo", 200), ("/failing", 500)]:
+        assert http_get(shop.port, path)[0] == status
+        until(lambda: not client.lock("stock").locked(), "the lock is released after a rollback")
+    assert shop.amount() == 1
 
 
 def test_every_other_request_ends_without_its_lock(shop: Shop, client: coord.Client) -> None:
