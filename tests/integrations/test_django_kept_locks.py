@@ -2,6 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 from django.conf import settings
@@ -14,7 +15,8 @@ if not settings.configured:
     settings.configure()
 
 from coord.integrations.django import LockMiddleware
-from tests.support.waiting import PATIENCE
+from coord.testing.server import FaultyServer
+from tests.support.waiting import PATIENCE, until
 
 KINDS = {
     "lock": lambda: coord.lock("stock"),
@@ -138,6 +140,30 @@ def test_a_kept_write_lock_serves_a_reader():
 
     assert in_request(request) == 1
     assert not prices.contenders()
+
+
+def test_an_outage_delays_a_request_only_for_one_of_its_locks():
+    releasing_threads = []
+
+    def record(event):
+        if isinstance(event, coord.events.Released):
+            releasing_threads.append(threading.current_thread())
+
+    with FaultyServer() as server, coord.connect(server.url) as client, ExitStack() as outage:
+        outage.callback(coord.events.add_listener(record))
+        locks = [client.lock(name, ttl=300) for name in "abc"]
+
+        def request():
+            for lock in locks:
+                with lock:
+                    pass
+            outage.enter_context(server.partition())
+
+        in_request(request)
+        assert releasing_threads.count(threading.current_thread()) == 1
+
+        outage.close()
+        until(lambda: not any(lock.locked() for lock in locks), "all locks are released")
 
 
 def test_a_nested_block_leaves_the_second_call_its_lock():

@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
+from coord._backend.waits import CLEANUP_SECONDS
 from coord._core import django_requests, fork
 from coord._core.model import LeaseState
 from coord.errors import CoordError, NotOwner, UsageError
@@ -33,6 +34,9 @@ CONFIRM_SECONDS: Final = 1.0
 
 MAX_WAIT_SECONDS: Final = 10.0
 """How long a thread that keeps a lock waits for another one without a timeout. Two requests can wait for each other."""
+
+SLOW_RELEASE_SECONDS: Final = 0.9 * CLEANUP_SECONDS
+"""A release that takes this long has probably given up waiting for the server."""
 
 _ADD_MIDDLEWARE: Final = f"add {django_requests.MIDDLEWARE!r} to MIDDLEWARE, which keeps the lock until then"
 
@@ -90,7 +94,7 @@ class KeptLocks:
                     f"cannot acquire {name!r}, because this request keeps {guard._label} until it has committed and "
                     "rendered; acquire all of these locks once, in a block around both places"
                 )
-            self._release(guard)  # a read lock or a permit protects no write
+            self._release([guard])  # a read lock or a permit protects no write
         return None
 
     def wait_limit(self, scopes: Collection[bytes]) -> float | None:
@@ -120,8 +124,7 @@ class KeptLocks:
     def close(self) -> None:
         """Release all locks, and keep no further ones."""
         self._closed = True
-        for guard in self._threads.copy():
-            self._release(guard)
+        self._release(list(self._threads))
 
     def _own_guards(self) -> list[Any]:
         own = threading.get_ident()
@@ -135,12 +138,24 @@ class KeptLocks:
         if django_requests.open_transactions():
             return
 
-        for guard in self._own_guards():
-            if not self._awaits_rendering(guard):
-                self._release(guard)
+        self._release([guard for guard in self._own_guards() if not self._awaits_rendering(guard)])
 
-    def _release(self, guard: Any) -> None:
-        self._threads.pop(guard, None)
+    def _release(self, guards: list[Any]) -> None:
+        """Release guards. In an outage, each release waits for the server, so a thread takes over after the first."""
+        for index, guard in enumerate(guards):
+            self._threads.pop(guard, None)
+            began = guard._hold.backend.now()
+            _release_each([guard])
+
+            if guard._hold.backend.now() - began > SLOW_RELEASE_SECONDS and (others := guards[index + 1 :]):
+                threading.Thread(target=_release_each, args=[others], name="coord-release", daemon=True).start()
+                for other in others:
+                    self._threads.pop(other, None)
+                return
+
+
+def _release_each(guards: list[Any]) -> None:
+    for guard in guards:
         with suppress(NotOwner):  # the view has released it
             guard.release()
 
