@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
+from coord._core.loaded import loaded_class
+
 _COLLECTIONS: Final[tuple[Any, ...]] = (
     [],
     (),
@@ -51,15 +53,15 @@ def is_streamed_response(result: Any) -> bool:
         return not _is_finished(getattr(result, "_iterator", None))  # the public attribute hides it in a `map`
 
     if _is_instance(result, "starlette.responses", "Response"):
-        if hasattr(result, "body_iterator"):
-            return not _is_finished(result.body_iterator)
+        if (body := getattr(result, "body_iterator", None)) is not None:
+            return not _is_finished(body)
         return not hasattr(result, "body") and not _is_instance(result, "starlette.responses", "FileResponse")
 
     return False
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
-    return issubclass(type(value), getattr(sys.modules.get(module), name, ()))
+    return issubclass(type(value), loaded_class(module, name))
 
 
 def _flask_environ() -> Any:

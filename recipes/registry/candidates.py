@@ -38,8 +38,8 @@ class _Table[Label: Hashable]:
 
     def update(self, key: bytes, instance: Instance | None) -> None:
         """Move an instance into the pools where it belongs now. It keeps its place in those where it stays."""
-        old = self._places.pop(key, set())
-        new = set()
+        old = self._places.pop(key, frozenset[tuple[Label, int]]())
+        new: set[tuple[Label, int]] = set()
         if instance is not None:
             new = self._places[key] = {(label, instance.weight) for label in self._labels_of(key, instance)}
 
