@@ -98,6 +98,7 @@ FAILING = {
 _ETCD = """#!/bin/sh
 [ "$1" = --version ] && exec echo "etcd Version: {version}"  # asked for each member; Python would take a second
 export PYTHONPATH="{root}"  # the tests drop the environment, and another checkout may be installed
+export ETCD_INSECURE=true  # some listen on 0.0.0.0, in a network of their own
 exec {python} -P "{root}/tests/support/quick_server.py" "$@"
 """
 _ALONE = (
