@@ -11,6 +11,8 @@ LOG_LOCK_NAME = "wal.lock"
 FORCED_NAME = "force-new-cluster"
 """This file exists in the data directory if the last start had ``--force-new-cluster``."""
 
+INCOMING_NAME = "db.incoming"
+
 
 class DataDir:
     """An open, locked data directory.
@@ -20,7 +22,7 @@ class DataDir:
         member: Its `member` subdirectory, as in etcd.
         wal: The WAL directory.
         db: The backend directory.
-        incoming: The directory for a backend being received from another member.
+        incoming: The directory for a backend being received from another member, or restored from a file.
     """
 
     def __init__(self, files: Files, root: Path) -> None:
@@ -34,7 +36,7 @@ class DataDir:
         self.member = root / "member"
         self.wal = self.member / "wal"
         self.db = self.member / "db"
-        self.incoming = self.member / "db.incoming"
+        self.incoming = self.member / INCOMING_NAME
         self._files = files
 
         make_directories(files, root)
