@@ -112,7 +112,7 @@ def main() -> None:
 
     if problems:
         lines = "\n".join(f"* {problem}" for problem in problems)
-        sys.exit(f"This release cannot be published:\n{lines}\nSee docs/contributing/publishing.md.")
+        sys.exit(f"This release cannot be published:\n{lines}\nSee PUBLISHING.md.")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-# Publishes the site and the packages when a release is published on GitHub. docs/contributing/publishing.md has the setup.
+# Publishes the site and the packages when a release is published on GitHub. PUBLISHING.md has the setup.
 # PyPI trusts this file by its name, and by the name of the environment `pypi`.
 name: publish
 

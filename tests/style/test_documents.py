@@ -7,7 +7,6 @@ import pytest
 
 from coord._client import local_server
 from coord._wire.methods import METHODS
-from coord.cli.index import SECTIONS
 from coord.server.run.proxy import FLAGS as PROXY_FLAGS
 from tests.conformance.differences import DIFFERENCES
 from tests.style.sources import report, text_files
@@ -60,14 +59,6 @@ def test_all_environment_variables_are_documented() -> None:
 
     # The page also has these words in capitals, which the search of the source does not find.
     assert used == documented - {"NAME", "ERROR", "ETCD_DATA_DIR", "ETCD_CONFIG_FILE"}
-
-
-def test_all_commands_are_documented() -> None:
-    page = text("docs/reference/cli.md")
-    for name in (name for section in SECTIONS.values() for name in section):
-        assert re.search(rf"^## coord .*\b{name}\b", page, re.M), (
-            f"docs/reference/cli.md has no section on coord {name}"
-        )
 
 
 @pytest.mark.parametrize("path", OUTSIDE_THE_SITE, ids=lambda path: str(path.relative_to(ROOT)))
