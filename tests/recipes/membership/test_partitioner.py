@@ -285,6 +285,16 @@ def test_the_number_of_requests_for_joining_a_group() -> None:
     assert len(part.owned) == 250
 
 
+@pytest.mark.parametrize("limit", [4, 16, 100])
+def test_all_shards_are_claimed_on_a_server_with_a_lower_limit(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit is ``--max-txn-ops``. A claim that it refuses leaves no key that the keeper would try to delete."""
+    monkeypatch.setattr("tests.simulation.recipes.simulator.server.MAX_TXN_OPS", limit)
+    part, member = join_group(Sandbox(), number=1, shards=120)
+
+    assert len(part.owned) == 120
+    assert len(member.client.keeper.ledger.tickets) == 120
+
+
 def test_a_shard_that_cannot_be_claimed_does_not_hold_up_the_others() -> None:
     """The members overlook the foreign key below shard 2, but it makes that shard's claim fail."""
     sandbox = Sandbox()
