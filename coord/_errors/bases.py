@@ -1,6 +1,7 @@
-"""The base classes of the errors in `with_asyncio`."""
+"""The base classes of the errors in `with_asyncio`.
 
-from __future__ import annotations
+The annotations here are not postponed, because `typing.get_type_hints` would look their names up in `coord.errors`.
+"""
 
 from typing import Any, ClassVar
 

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+import typing
 
 from coord import errors
 
@@ -27,3 +28,10 @@ def test_the_tree_in_the_docstring_matches_the_classes() -> None:
     subclasses = [kind for kind in classes if kind is not errors.CoordError]
 
     assert documented_parents() == {kind.__name__: kind.__bases__[0].__name__ for kind in subclasses}
+
+
+def test_the_annotations_can_be_evaluated() -> None:
+    """Some classes are defined outside the module that their ``__module__`` names."""
+    for _, kind in inspect.getmembers(errors, inspect.isclass):
+        if issubclass(kind, errors.CoordError):
+            assert typing.get_type_hints(kind)["retryable"] == typing.ClassVar[bool]
