@@ -25,8 +25,8 @@ _MAX_WEIGHT: Final = 10**18  # a stored weight may be too large for a float
 _REDRAWS: Final = 8
 """How often a pick draws again after an excluded instance, before it searches."""
 
-type Winners = OrderedDict[tuple[Pool, bytes], tuple[bytes, int]]
-"""By pool and routing key, the last winner and the pool's number of arrivals at that time. The oldest comes first."""
+type Winners = OrderedDict[tuple[object, bytes], tuple[bytes, int]]
+"""By a pool's token and a routing key, the last winner and the pool's number of arrivals then. Oldest first."""
 
 
 class Pool:
@@ -36,7 +36,7 @@ class Pool:
         weights: The weights, by instance key.
     """
 
-    __slots__ = ("_arrivals", "_arrived", "_balance", "_load", "_strategy", "_winners", "weights")
+    __slots__ = ("_arrivals", "_arrived", "_balance", "_load", "_strategy", "_token", "_winners", "weights")
 
     def __init__(self, balance: Balance, load: Load, winners: Winners) -> None:
         """All pools of a view share `winners`, so that one limit applies to them."""
@@ -44,6 +44,7 @@ class Pool:
         self._balance = balance
         self._load = load
         self._winners = winners
+        self._token = object()  # stands for the pool in `winners`, which must not keep it alive
         self._strategy: Strategy | None = None  # a tag such as "host" makes thousands of pools that no pick asks for
         self._arrivals = 0
         self._arrived: dict[bytes, int] = {}  # the value of `_arrivals` with each instance, in ascending order
@@ -76,26 +77,26 @@ class Pool:
             if self._strategy is None:
                 self._strategy = self._balance.strategy(self.weights, self._load)
             for _ in range(1 + _REDRAWS):
-                if (chosen := self._strategy.choose()) not in exclude:
+                if (chosen := self._strategy.choose(exclude)) not in exclude:
                     return chosen
 
         others = {key: weight for key, weight in self.weights.items() if key not in exclude}
         if not others:
             return None
         if routing_key is None:
-            return self._balance.strategy(others, self._load).choose()
+            return self._balance.strategy(others, self._load).choose(exclude=())
         return _highest_score(routing_key, others)  # its later requests go there too, once the first is ejected
 
     def _winner(self, routing_key: bytes) -> bytes:
         """Return the instance with the highest score. If the key is familiar, score only those that came since."""
-        winner, seen = self._winners.pop((self, routing_key), (b"", 0))
+        winner, seen = self._winners.pop((self._token, routing_key), (b"", 0))
         if self._arrived.get(winner, math.inf) > seen:
             winner = _highest_score(routing_key, self.weights)
         elif seen < self._arrivals:
             newcomers = takewhile(lambda key: self._arrived[key] > seen, reversed(self._arrived))
             winner = _highest_score(routing_key, {key: self.weights[key] for key in (winner, *newcomers)})
 
-        self._winners[self, routing_key] = (winner, self._arrivals)
+        self._winners[self._token, routing_key] = (winner, self._arrivals)
         if len(self._winners) > REMEMBERED_KEYS:
             self._winners.popitem(last=False)
         return winner

@@ -4,8 +4,10 @@ A `World` has a mirror, a picker, and the plain picker's own records of failures
 at random. `World.acceptable` is the plain picker: it returns the instances that a pick may choose.
 """
 
+import gc
 import math
 import random
+import weakref
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
@@ -212,3 +214,59 @@ def test_a_pick_looks_only_at_what_has_changed(monkeypatch):
     for _ in range(5):
         world.change(), world.fail(), pick_all()
     assert 0 < len(set(visited)) <= 5 * 5
+
+
+def service(strategy, size, seed=1):
+    """Return a mirror of equal instances, and a function that picks among them."""
+    mirror = InstanceMirror(Sandbox().client()._backend, "s")
+    instances = [new_instance("s", f"i{number}:1", id=f"i{number}") for number in range(size)]
+    mirror._update({one.key: one for one in instances}, revision=1)
+    view = picker.Picker("s", balance.Balance(strategy, None, random.Random(seed)))
+
+    def pick(key=None, tags=None, *, counted=False, exclude=()):
+        route = make_route(key, tags, None)
+        return view.pick(mirror.snapshot, NONE_RETAINED, route, 0.0, counted=counted, exclude=exclude)
+
+    return mirror, pick
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_the_callers_do_not_all_rush_to_a_new_instance(strategy):
+    newcomer = new_instance("s", "new:1", id="new")
+    chosen = Counter()
+    for seed in range(200):
+        mirror, pick = service(strategy, size=4, seed=seed)
+        for _ in range(5):
+            pick()
+        mirror._update({newcomer.key: newcomer}, revision=2)
+        chosen[pick().id] += 1
+
+    assert 20 < chosen["new"] < 70, "about a fifth"
+
+
+def test_a_retry_does_not_search_if_it_excludes_the_least_loaded_instance(monkeypatch):
+    """That is the usual case, because the request to that instance has just ended."""
+    _, pick = service("least_loaded", size=20)
+    for _ in range(19):
+        pick(counted=True)
+    idle = pick()
+
+    monkeypatch.delattr(balance.Balance, "strategy")  # a search creates one from all other instances
+    assert len({pick(exclude={idle.key}).id for _ in range(500)} - {idle.id}) == 19
+
+
+def test_a_remembered_key_does_not_keep_a_forgotten_table_alive(monkeypatch):
+    """A gateway may take the names of tags from its callers, and each table is as large as the service."""
+    strategies = weakref.WeakSet()
+    create = balance.Balance.strategy
+    monkeypatch.setattr(balance.Balance, "strategy", lambda *given: strategies.add(new := create(*given)) or new)
+    monkeypatch.setattr(candidates, "_MAX_TAG_TABLES", 1)
+
+    _, pick = service("random", size=3)
+    for user in range(10):
+        with suppress(NoInstances):
+            pick(tags={"unknown": "1"})
+        pick(), pick(user)
+
+    gc.collect()
+    assert len(strategies) == 1
