@@ -15,7 +15,7 @@ from coord.console.cache import PATIENCE
 from coord.console.key_ranges import EVERYTHING, KeyRange, covers, within, without_overlaps
 from coord.console.listing import skipping_queues
 from coord.console.lock_index import LockIndex
-from coord.console.long_keys import abbreviate
+from coord.console.long_keys import abbreviate, shorten
 from coord.console.lost_services import LostServices
 from coord.console.masking import masked_value
 from coord.console.permissions import WriteAccess
@@ -275,7 +275,7 @@ class Feed:
                 time=now,
                 kind=event.kind.value,
                 key=abbreviate(item.key),
-                value=abbreviate(masked_value(item.key, item.value)),  # masked first, as the cut may hide the address
+                value=shorten(masked_value(item.key, item.value)),  # masked first, as the cut may hide the address
             )
         )
 

@@ -9,7 +9,7 @@ from typing import Final
 from coord import aio
 from coord._core.keys import prefix_end
 from coord.console.escaping import checksum
-from coord.console.masking import DRAINS, masked_key
+from coord.console.masking import DRAINS, MASK, masked_key
 from coord.errors import Compacted, PermissionDenied
 
 _KEPT: Final = 1500  # a URL has room for three of these, even if every byte is quoted
@@ -21,9 +21,16 @@ _ABBREVIATION: Final = re.compile(rb"(.+)~(\d{1,9})~[0-9a-f]{%d}" % (2 * _HASH_B
 def abbreviate(key: bytes) -> bytes:
     """Return a key or a prefix unchanged, or else its masked beginning followed by its length and its hash."""
     masked = masked_key(key)
-    if len(key) <= _KEPT and masked == key:
-        return key
-    return b"%s~%d~%s" % (masked[:_KEPT], len(key), checksum(key, _HASH_BYTES).encode())
+    return shorten(key) if masked == key else _abbreviation(key, masked)
+
+
+def shorten(stored: bytes) -> bytes:
+    """Return a key or a value unchanged, or else its beginning followed by its length and its hash."""
+    return stored if len(stored) <= _KEPT else _abbreviation(stored, stored)
+
+
+def _abbreviation(stored: bytes, shown: bytes) -> bytes:
+    return b"%s~%d~%s" % (shown[:_KEPT], len(stored), checksum(stored, _HASH_BYTES).encode())
 
 
 async def expand(client: aio.Client, abbreviated: bytes, revision: int = 0) -> bytes | None:
@@ -32,8 +39,8 @@ async def expand(client: aio.Client, abbreviated: bytes, revision: int = 0) -> b
         return abbreviated
 
     service, drains, _ = match[1].partition(DRAINS)
-    start = service + drains  # what follows may be masked
-    if not drains and len(start) != _KEPT:
+    start, mask, _ = (service + drains).partition(MASK.encode())  # what follows may differ from the stored key
+    if not drains and not mask and len(start) != _KEPT:
         return abbreviated
 
     end = prefix_end(start)

@@ -1,4 +1,7 @@
-"""Decides which values reach the browser. Nothing is guessed from a name or from the content of a value."""
+"""Decides which values reach the browser. No secret is guessed from a name or from the content of a value.
+
+Only the password of an address is recognized by its form, in the keys and values that the registry can store.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +26,12 @@ DRAINS: Final = b"/" + drain.DRAINS
 _EXCEPTION_TYPE: Final = re.compile(r"[\w.]+(?=: |\Z)")
 _FRAME: Final = re.compile(r'^[ |]*  File ".*", line \d+, in \S+$', re.MULTILINE)
 _JSON_STRING: Final = re.compile(r'"((?:[^"\\]|\\.)*+)("?)', re.DOTALL)  # without the optional end, it is quadratic
+_GO_INSTANCE: Final = b'{"Op":0,"Addr":'  # how coord and Go's library both begin one
+_TRAEFIK_URL: Final = re.compile(rb"traefik/http/services/[^/]+/loadbalancer/servers/\d+/url\Z", re.IGNORECASE)
+
+# In Go's layout, an address follows the service's name. Without a scheme, only the port tells it from "user:a@b.org".
+_ADDRESS_IN_KEY: Final = re.compile(rb"(?<=/)(?:[\w+.:-]++(?<=:)//|[^/:]*+:[^/@]*+@[^/]*:\d++\Z)")
+
 _CONTEXT: Final = 20
 _MAX_PLAIN: Final = 120
 
@@ -113,7 +122,7 @@ class Values:
         """Return whether a schema marks a key as secret, or one that the console has not read could do so."""
         if self.schemas.is_secret(key):
             return True
-        if DRAINS in key:  # it is no field, and the form that reveals a secret would contain its password
+        if DRAINS in key or masked_key(key) != key:  # the form that reveals a secret would contain the key's password
             return False
         if self.searching:
             return b"/" in key
@@ -150,11 +159,16 @@ def _excerpt(text: str, start: int, end: int, limit: int) -> str:
 
 
 def masked_key(key: bytes) -> bytes:
-    """Return a key without the password that it has if it is the drain of an address."""
+    """Return a key without the password that it has if it ends with an address, as a drain or a Go instance can."""
     service, drains, quoted = key.partition(DRAINS)
-    instance = unquote(quoted)
-    masked = with_masked_password(instance, MASK)
-    return key if masked == instance else service + drains + masked.encode()
+    if drains:
+        instance = unquote(quoted)
+        masked = with_masked_password(instance, MASK)
+        return key if masked == instance else service + drains + masked.encode()
+
+    if match := _ADDRESS_IN_KEY.search(key):
+        return key[: match.start()] + to_bytes(_masked_address(key[match.start() :]))
+    return key
 
 
 def masked_value(key: bytes, value: bytes) -> bytes:
@@ -162,7 +176,11 @@ def masked_value(key: bytes, value: bytes) -> bytes:
 
     The strings are masked in place, so that a record which is malformed or cut off is covered too.
     """
-    if SERVICES_PREFIX not in key and ACTIONS_PREFIX not in key:  # in any namespace
+    if _TRAEFIK_URL.search(key):
+        return to_bytes(_masked_address(value))
+
+    # A namespace can precede these prefixes, and the key of a Go instance can be any.
+    if SERVICES_PREFIX not in key and ACTIONS_PREFIX not in key and not value.startswith(_GO_INSTANCE):
         return value
 
     text = value.decode("utf-8", "surrogateescape")
@@ -171,5 +189,8 @@ def masked_value(key: bytes, value: bytes) -> bytes:
 
 def address(value: str | bytes, limit: int = 120) -> str:
     """Format an address or a URL without its password."""
-    text = to_bytes(value).decode("utf-8", "surrogateescape")
-    return clip(with_masked_password(text, MASK), limit)
+    return clip(_masked_address(to_bytes(value)), limit)
+
+
+def _masked_address(stored: bytes) -> str:
+    return with_masked_password(stored.decode("utf-8", "surrogateescape"), MASK)

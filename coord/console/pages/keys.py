@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, Final
 
 from coord import KeyValue, aio
@@ -14,6 +14,7 @@ from coord._core.keys import as_text, prefix_end
 from coord.console.escaping import clip
 from coord.console.key_ranges import KeyRange, overlap
 from coord.console.long_keys import abbreviate, expand
+from coord.console.masking import masked_key
 from coord.console.page import PAGE_SIZE, PageRequest
 from coord.errors import Compacted, PermissionDenied, UsageError
 
@@ -56,7 +57,7 @@ async def keys(page: PageRequest) -> dict[str, Any]:
         listing = await _list_readable(page.client, prefix, start, feed.ranges if feed.restricted else ())
 
     parts = [part + b"/" for part in prefix.split(b"/")[:-1]]
-    crumbs = list(zip(parts, accumulate(parts), strict=True))  # the name and the prefix of each enclosing folder
+    folders = list(accumulate(parts, initial=b""))  # from the root down
 
     versions = []
     if key:
@@ -64,12 +65,19 @@ async def keys(page: PageRequest) -> dict[str, Any]:
 
     return {
         "prefix": prefix,
-        "crumbs": crumbs[-_CRUMBS:],
+        "folder": folders[-1],
+        "crumbs": list(pairwise(folders))[-_CRUMBS:],
+        "name_in": _name_in,
         "listing": listing,
         "key": key,
         "versions": versions,
         "deletion": _last_deletion(page, key, versions),
     }
+
+
+def _name_in(folder: bytes, key: bytes) -> bytes:
+    """Return the part of a key or a prefix that follows its folder, without the password of an address."""
+    return masked_key(key).removeprefix(masked_key(folder))
 
 
 async def _expanded(page: PageRequest, param: str, revision: int = 0) -> bytes:

@@ -26,7 +26,8 @@ from pydantic import (
 
 import coord
 from coord.console.long_keys import abbreviate
-from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, wait_for_text
+from coord.console.masking import MASK
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section, wait_for_text
 from tests.e2e.console.support import add_users
 from tests.support.cli import run_cli
 from tests.support.configs import run_once, wait_for_schemas
@@ -216,6 +217,33 @@ def test_the_records_of_instances_and_drains_are_shown_without_passwords(store, 
 
     assert all("postgres://app:" in page for page in pages)
     assert not any("hunter2" in page for page in pages)
+
+
+@pytest.mark.same_on_etcd
+@pytest.mark.parametrize(
+    ("layout", "address"),
+    [("go", "http://app:hunter2@db:1/orders"), ("go", "app:hunter2@db:1"), ("traefik", "app:hunter2@db:1")],
+)
+def test_an_instance_in_another_layout_is_shown_and_linked_without_its_password(store, layout, address):
+    with store.register("db", address, layout=layout), mounted(store) as browser:
+        pages = [wait_for_text(browser, "tail", "app:"), loaded(browser, "cluster"), loaded(browser, "keys")]
+        while entry := re.search(r'class="grow mono" href="/ops/([^"]*)">(?!coord/)', pages[-1]):
+            pages.append(loaded(browser, html.unescape(entry[1])))
+            if 'id="version-' in pages[-1]:
+                break
+
+    assert f"app:{MASK}@db:1" in section(pages[-1], "Value").partition("<pre")[2]
+    assert [index for index, page in enumerate(pages) if "hunter2" in page] == []
+
+
+@pytest.mark.same_on_etcd
+def test_other_keys_and_values_are_not_taken_for_instances(store):
+    with mounted(store) as browser:
+        store.put("users/email:ana@example.com", "db/app:visible@db:1")
+        page = wait_for_text(browser, "tail", "users/email")
+
+    assert ">users/email:ana@example.com<" in page
+    assert ">db/app:visible@db:1<" in page
 
 
 @pytest.mark.same_on_etcd
