@@ -147,6 +147,7 @@ def test_a_hostile_address_does_not_stall_its_reader(piece: str) -> None:
     address = piece * 500_000
 
     assert masking.address(address)
+    assert masking.masked_key(b"orders/" + address.encode())
     assert without_credentials(address)
 
 
@@ -160,4 +161,7 @@ def test_the_commands_mask_the_password(coord_client, capsys, monkeypatch) -> No
             assert "amqp://ana:***@host:1" in printed
             assert SECRET not in printed
 
-        assert address in run_cli(capsys, "-w", "json", "services").out, "programs connect to it"
+            assert address in run_cli(capsys, "-w", "json", *words).out, "programs connect to it, or remove its drain"
+
+        missing = run_cli(capsys, "drain", "remove", "other", address)
+        assert "no drain of amqp://ana:***@host:1" in missing.err

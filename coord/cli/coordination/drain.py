@@ -53,7 +53,8 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
 def remove(options: Options, service: str, instance: str | None) -> None:
     """Remove a drain. Exit status 1 if there is none."""
     if not options.connect().drains(service).remove(instance):
-        output.problem(f"coord drain: no drain of {instance or 'the whole service'}; see coord drain list")
+        target = with_masked_password(instance or "the whole service", "***")
+        output.problem(f"coord drain: no drain of {target}; see coord drain list")
         sys.exit(1)
 
 
