@@ -47,8 +47,12 @@ def test_each_page_has_the_findings_of_its_objects(store):
 
 
 def test_a_configuration_is_not_shown_as_well_while_its_callback_fails(store):
-    with store.config("/app/", defaults={"n": 1}), mounted(store) as browser:
-        wait_for_text(browser, "config?name=/app/", '"badge good">1 applied')
+    with (
+        store.config("/app/", defaults={"n": 1}, author="web1 (pid 7)"),
+        store.config("/app/", defaults={"n": 1}, author="web2 (pid 8)"),
+        mounted(store) as browser,
+    ):
+        wait_for_text(browser, "config?name=/app/", '"badge good">2 applied')
 
         failure = problem("config", "/app/", "the on_change callback keeps failing", "warning", "RuntimeError")
         store_process(store, [failure])
@@ -56,6 +60,8 @@ def test_a_configuration_is_not_shown_as_well_while_its_callback_fails(store):
 
     assert "on_change is failing" in section(page, "Processes")
     assert "badge good" not in section(page, "Processes")
+    failing = [row for row in section(page, "Processes").split("<tr") if "callback keeps failing" in row]
+    assert [re.findall(r"web\d", row) for row in failing] == [["web1"]]
 
 
 @pytest.mark.process
