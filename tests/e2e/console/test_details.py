@@ -1,4 +1,4 @@
-"""The page of a job, the lists of a queue, and the processes of a configuration.
+"""The page of a job, the lists of a queue, the shards of an instance, and the processes of a configuration.
 
 `store` is a client of a new server, and `mounted(store)` yields an HTTP client for its console. `loaded` returns the
 HTML of a page, `section` one titled part of it, and `follow` the page behind a link. To confirm an action, a test loads
@@ -14,7 +14,7 @@ import pytest
 
 import coord
 from coord.errors import JobLost
-from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section
+from tests.e2e.console.pages import follow, hidden_fields, loaded, mounted, section, wait_for_text
 from tests.e2e.console.support import add_dead_job
 from tests.support.stored_jobs import store_jobs
 from tests.support.waiting import until
@@ -143,3 +143,9 @@ def test_an_instance_shows_its_process_and_is_found_by_it(store):
         found = section(loaded(browser, f"service?name=orders&q=pid {os.getpid()}"), "Instances")
         assert "<b>a:1<" in found
         assert ("<b>b:1<" in found) is False
+
+
+def test_an_instance_is_listed_with_its_shards(store):
+    with store.register("orders", "a:1", shards=4), store.register("plain", "b:1"), mounted(store) as browser:
+        wait_for_text(browser, "service?name=orders", "<small>shards 0-3</small>")
+        assert "shards" not in section(loaded(browser, "service?name=plain"), "Instances")
