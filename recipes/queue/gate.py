@@ -75,11 +75,11 @@ def _parse_gate(value: bytes) -> QueueGate | None:
 
 
 async def read_closed_gate(keys: QueueKeys, retrier: Retrier) -> QueueGate | None:
-    """Return the condition of the idle consumers, unless the gate is open or one of them has none."""
+    """Return the condition of the idle consumers, unless the gate is open or paused, or one of them has none."""
     read_idle = Get(*all_of(keys.consumer_queue + b"/"), limit=_SAMPLED_CONSUMERS)
     result = await retrier.txn(Txn(then=(Get(keys.gate), read_idle)))
     state = result.range(0).first
-    if state is not None and state.value == OPEN:
+    if state is not None and state.value in (OPEN, PAUSED):
         return None
 
     gates = [_parse_gate(item.value) for item in result.range(1).items]

@@ -78,7 +78,7 @@ async def _state(page: PageRequest, name: str) -> _State:
     queue = page.client.queue(name)
     depth = await queue.depth()
     paused = await queue.is_paused()
-    gate = None if paused else await queue.closed_gate()
+    gate = await queue.closed_gate()
     samples = [*page.account.depths.get(name, ()), Sample(time.time(), depth.total)]
     return _State(depth=depth, paused=paused, gate=gate, depths=samples)
 
@@ -250,8 +250,13 @@ async def _confirm_cancel(page: PageRequest) -> Prompt:
     job = await _unfinished_job(page)
 
     text = f"The job is deleted from {clip(name)} and is never delivered again."
-    warning = "This cannot be undone. A handler that is running may continue until it notices."
-    if job.successor:
+    is_running = job.state is JobState.TAKEN
+    handler = "Its handler" if is_running else "It is not running now. If a handler takes it first, that one"
+    warning = f"This cannot be undone. {handler} may continue until it notices."
+
+    if job.successor and not is_running:
+        text += f" Its successor, job {clip(job.successor)}, then stops waiting for it."
+    elif job.successor:
         warning += (
             f" Its successor, job {clip(job.successor)}, does not wait for that, so both can run at the same time."
             " To prevent this, cancel the successor first."

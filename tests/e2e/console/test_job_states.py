@@ -107,6 +107,20 @@ def test_no_successor_is_started_or_deleted_without_notice(store, browser):
         held.ack()
 
 
+def test_cancelling_a_postponed_job_does_not_advise_dropping_its_successor(store, browser):
+    mail = store.queue("mail")
+    postponed = mail.put("first", unique_key="alice", rerun=True)
+    mail.take().postpone("30m")
+    successor = mail.put("second", unique_key="alice", rerun=True)
+
+    dialog = loaded(browser, f"actions/cancel?name=mail&id={postponed}")
+    assert f"job {successor}, then stops waiting for it" in dialog
+    assert "cancel the successor first" not in dialog
+
+    browser.post("actions/cancel", data=hidden_fields(dialog)).raise_for_status()
+    assert [waiting.id for waiting in mail.waiting().jobs] == [successor]
+
+
 def test_a_closed_gate_is_shown_and_can_be_opened(store, browser, command):
     def take() -> str:
         with store.queue("build", gate=coord.QueueGate(count=10)).take(timeout=PATIENCE) as job:
@@ -125,6 +139,15 @@ def test_a_closed_gate_is_shown_and_can_be_opened(store, browser, command):
     confirm(browser, "resume-queue?name=build").raise_for_status()
     assert taken() == "first"
     assert "gate closed" not in loaded(browser, "queue?name=build")
+
+
+def test_a_paused_queue_is_not_said_to_wait_for_its_gate(store, command):
+    build = store.queue("build", gate=coord.QueueGate(count=10))
+    with build.consume(print).start():
+        until(build.closed_gate, "the consumer is idle")
+        build.pause()
+
+        assert "closed until" not in command("list")
 
 
 def test_an_emptied_page_of_dead_jobs_gives_way_to_the_first(store, browser):
