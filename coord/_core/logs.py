@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -25,10 +26,12 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
 
         # If an exception cannot be formatted, log only the name of its type.
         error = sys.exception() if exc_info is True else exc_info
-        if error is not None and not _can_format(error):
+        if error is not None and not (_has_text(error) and _succeeds(traceback.format_exception, error)):
             msg = f"{msg}: {type(error).__name__}"
             error = None
-        args = tuple(arg if _can_format(arg) else type(arg).__name__ for arg in args)
+
+        # Arguments need no traceback. Formatting the first one imports a module, which an outage must not cause.
+        args = tuple(arg if _has_text(arg) else type(arg).__name__ for arg in args)
 
         with suppress(Exception):  # a failure of the log has nowhere to be reported
             self.logger.log(level, msg, *args, exc_info=error, stacklevel=2, **kwargs)
@@ -41,16 +44,18 @@ def log_fields(**facts: object) -> dict[str, object]:
 
 def describe_error(error: BaseException) -> str:
     """Return the type of an exception, and its message if it has one that can be formatted."""
-    message = error if _can_format(error) else ""
+    message = error if _has_text(error) else ""
     return f"{type(error).__name__}: {message}".removesuffix(": ")
 
 
-def _can_format(value: object) -> bool:
-    """Return False for an exception whose message or traceback cannot be formatted."""
+def _has_text(value: object) -> bool:
+    """Return False for an exception whose message cannot be formatted."""
+    return not isinstance(value, BaseException) or _succeeds(str, value)
+
+
+def _succeeds(formatter: Callable[[BaseException], object], error: BaseException) -> bool:
     try:
-        if isinstance(value, BaseException):
-            str(value)
-            traceback.format_exception(value)
+        formatter(error)
     except Exception:  # noqa: BLE001 - raised by a __str__ or __getattr__ of the application
         return False
     return True

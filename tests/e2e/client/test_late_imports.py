@@ -74,6 +74,7 @@ def test_a_holder_imports_nothing_during_an_outage_or_its_exit():
         server.kill()
         for holder in holders:
             holder.wait_for("lost")
+            holder.wait_for("no response from")  # this warning has an exception among its arguments
         server.lose_data()  # so that the registrations below are new ones
         server.start()
         with coord.connect(server.endpoint, timeout=PATIENCE) as client:
