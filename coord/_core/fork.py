@@ -14,6 +14,7 @@ work inside `blocked`, and a fork waits until it is done.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import threading
@@ -123,6 +124,17 @@ def _after_fork_in_parent() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Reset the child while no garbage is collected. A finalizer could open something that the reset then closes."""
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        _reset()
+    finally:
+        if was_collecting:
+            gc.enable()
+
+
+def _reset() -> None:
     """Start a new generation, close the parent's sockets, and reset everything that has registered."""
     global _generation, _pid, reset_lock, _forking_thread
     _generation += 1

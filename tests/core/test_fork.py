@@ -6,7 +6,9 @@ the hooks that run before and after a fork, without forking. `Caller` is a threa
 begun, and ends it when `leave` is set.
 """
 
+import gc
 import threading
+import weakref
 from collections.abc import Iterator
 
 import pytest
@@ -114,3 +116,24 @@ def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.
 
     assert found == []
     assert parents_pool.closed
+
+
+def test_no_finalizer_runs_in_the_middle_of_a_childs_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that picked an instance would reopen its view, whose new watch the rest of the reset would then close."""
+    steps = []
+
+    def reset() -> None:
+        def garbage() -> None: ...
+
+        vars(garbage)["cycle"] = garbage
+        weakref.finalize(garbage, steps.append, "finalizer")
+        del garbage
+        _enough_for_a_collection = [[] for _ in range(50_000)]
+        steps.append("end of the reset")
+
+    monkeypatch.setattr(fork, "_reset", reset)
+    fork._after_fork_in_child()
+    assert gc.isenabled()
+
+    gc.collect()
+    assert steps == ["end of the reset", "finalizer"]
