@@ -15,6 +15,7 @@ from hashlib import blake2b
 
 import pytest
 
+from coord._core import fork
 from coord._core.route import make_route
 from coord.errors import NoInstances
 from coord.recipes.registry import balance, candidates, ejections, picker, pool
@@ -270,3 +271,28 @@ def test_a_remembered_key_does_not_keep_a_forgotten_table_alive(monkeypatch):
 
     gc.collect()
     assert len(strategies) == 1
+
+
+def test_a_forked_child_forgets_the_requests_of_its_parent(monkeypatch):
+    _, pick = service("least_loaded", size=3)
+    pick(counted=True), pick(counted=True)
+    assert len({pick().id for _ in range(100)}) == 1
+
+    child = fork.generation() + 1
+    monkeypatch.setattr(fork, "generation", lambda: child)
+    assert len({pick().id for _ in range(100)}) == 3
+
+
+def test_the_load_of_instances_that_have_left_is_forgotten():
+    world = World(1, "least_loaded", size=30)
+    world.run(300)
+    assert world.picker._load
+
+    while world.requests:
+        world.finish()
+    world.retained = NONE_RETAINED
+    world.mirror._update(dict.fromkeys(world.mirror.snapshot), revision=1)
+    with pytest.raises(NoInstances):
+        world.picker.pick(world.mirror.snapshot, NONE_RETAINED, make_route(None, None, None), world.now, counted=False)
+
+    assert not world.picker._load
