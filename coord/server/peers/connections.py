@@ -102,7 +102,8 @@ class OutgoingConnection:
                 await self._connect_and_serve()
             except (OSError, ValueError, CertificateFileError) as error:
                 # Retry quickly after losing a connection: a refused connection then shows that the member's process has
-                # died.
+                # died. A firewall or a tunnel that closes and refuses connections looks the same, and can cause an
+                # election before the election timeout.
                 worked = self.connected_at is not None and clock() - self.connected_at > _MAX_RETRY_SECONDS
                 if worked:
                     delay = _MIN_RETRY_SECONDS
