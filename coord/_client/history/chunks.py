@@ -36,6 +36,7 @@ PAGES: Final = CHUNKS + b"pages/"
 RECENT: Final = CHUNKS + b"recent/"
 
 MAX_PAGES: Final = 2000
+"""This limits a recording to about 11 days of constant events, and to the last 2,000 restarts of its recorder."""
 MAX_RECENT: Final = 500
 MAX_UNPACKED: Final = 10_000_000
 """The most bytes of JSON in one value."""
