@@ -46,7 +46,8 @@ class Docstrings(griffe.Extension):
 
     def on_class_members(self, *, node: ast.AST | griffe.ObjectNode, cls: griffe.Class, **_: Any) -> None:
         """Move each description from the Attributes section to the attribute's own entry, which would be empty."""
-        if not cls.docstring or cls.path.startswith("coord.errors."):  # exceptions are shown without members
+        is_error = cls.path.startswith(("coord.errors.", "coord._errors."))
+        if not cls.docstring or is_error:  # exceptions are shown without members
             return
 
         def move(item: re.Match[str]) -> str:
