@@ -66,6 +66,7 @@ ROWS = [
     *combine("blocking", BLOCKING_SHAPES, [("periodic", "worker")], ["double", "ctrl_c"]),
 ]
 
+# The expectations that coord does not meet. If it meets one, that row fails until the entry is removed.
 KNOWN_LIMITS = {
     # Ctrl-C cancels only the main task, which closes the client under a `run()` that nobody has stopped.
     "aio-side-worker-periodic-ctrl_c": {"periodic saves"},
