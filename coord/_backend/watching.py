@@ -1,4 +1,7 @@
-"""The watches that `Backend.watch` and `Backend.watch_from_now` return to a recipe."""
+"""The watches that `Backend.watch` and `Backend.watch_from_now` return to a recipe.
+
+Behind etcd's gRPC proxy, a watch starts more slowly, which lowers the throughput of a semaphore with many waiters.
+"""
 
 from __future__ import annotations
 

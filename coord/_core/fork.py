@@ -10,6 +10,10 @@ The C library's resolver has internal locks. If another thread holds one during 
 first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). The same applies to the lock of a
 module that is being imported, and to pydantic-core's one-time initializations. Background threads therefore do such
 work inside `blocked`, and a fork waits until it is done.
+
+A C program such as uWSGI may fork without running Python's hooks. If another thread is running Python code at that
+moment, the child hangs forever. Otherwise, it closes our descriptors when it first uses coord, so it must not have
+reused their numbers by then.
 """
 
 from __future__ import annotations

@@ -19,6 +19,9 @@ A *scope* is code that step 2 may wait for: the task of a worker, a leader or a 
 block, together with the tasks that it starts. Such code never waits for the exit, because that would be a deadlock.
 An older task that a scope awaits or cancels goes on too, but only once the jobs and runs have ended, because it may
 close what they use.
+
+A scope that only waits for an event, which such a task sets at its end, cannot be recognized. The two then wait for
+each other until step 2 runs out of time.
 """
 
 from __future__ import annotations

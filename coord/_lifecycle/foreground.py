@@ -3,6 +3,12 @@
 On SIGTERM, `asyncio.run` cancels all tasks. A `TaskGroup` then cancels its own tasks again, which would interrupt their
 ``finally`` clauses. ``run()`` therefore works in a subtask, and passes a repeated cancellation on to it only later.
 A loss of leadership cancels that subtask directly, so it is never delayed.
+
+The delay is `waits.stopped_work`, and also postpones a timeout around ``run()``, but never one inside the cleanup. The
+block of ``start()`` does the same for a cancellation during the first `waits.slow_block` of its wait. If the body of a
+`TaskGroup` can take longer than that to end, the block belongs around the group.
+
+An election's ``on_ended`` is never cancelled, but SIGTERM does cancel the tasks that it is waiting for.
 """
 
 from __future__ import annotations

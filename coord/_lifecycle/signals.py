@@ -1,4 +1,12 @@
-"""Graceful exit on SIGTERM, the signal that service managers and container runtimes use to stop a process."""
+"""Graceful exit on SIGTERM, the signal that service managers and container runtimes use to stop a process.
+
+Under gevent, a signal that arrives while a background thread is computing begins the exit only when that thread next
+waits.
+
+Inside ``with sync_playwright():``, Playwright's event loop counts as running, and gets the exit. That loop runs only
+during Playwright's own calls, so a program that is idle in the block keeps its locks after SIGTERM. It has to wait
+outside the block, or install a handler of its own that calls `sys.exit`.
+"""
 
 from __future__ import annotations
 
