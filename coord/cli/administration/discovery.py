@@ -1,4 +1,7 @@
-"""coord discovery: create the token that the members of a new cluster use to find each other."""
+"""coord discovery: create the token that the members of a new cluster use to find each other.
+
+Without ``--v3``, the server's certificate is always verified.
+"""
 
 from __future__ import annotations
 

@@ -25,6 +25,9 @@ def record_history(options: Options, max_megabytes: int) -> None:
 
     `coord history` and the console then reach beyond the last compaction. This runs until it is stopped. If several
     run, one records and the others stand by. Provisional: the command and its keys may change in a minor release.
+
+    Its user must be allowed to read the whole namespace, and to write the keys below coord-history/ in it. It keeps
+    retrying while the server is unreachable or full, or after a certificate has expired, and logs the interruption.
     """
     from coord._client.history.recorder import Recorder
 

@@ -1,4 +1,8 @@
-"""coord env: run a command with a configuration in its environment variables."""
+"""coord env: run a command with a configuration in its environment variables.
+
+Values are passed as they are stored. A string that looks like a number or a boolean therefore includes quotes if
+``update()`` has written it to a field that also takes other types, or whose type is an alias.
+"""
 
 from __future__ import annotations
 

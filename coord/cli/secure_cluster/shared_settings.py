@@ -1,4 +1,8 @@
-"""The settings that an added member takes over from the others, and the files that those settings name."""
+"""The settings that an added member takes over from the others, and the files that those settings name.
+
+The new member never gets ``force-new-cluster``, with which it would start a separate cluster. If it shares a host with
+another member, it does not get ``wal-dir`` either, because both would write their logs into that directory.
+"""
 
 from __future__ import annotations
 
