@@ -1,4 +1,14 @@
-"""Computes the new raw values from the changes that a caller requests. update.py writes them."""
+"""Computes the new raw values from the changes that a caller requests. update.py writes them.
+
+The changes in a copy of the settings are found by comparison, which has these limits:
+
+- Reading a missing key of a `defaultdict` changes it, so the whole map is stored.
+- In a list, a map or a union, objects without ``==`` cannot be compared. A new value is refused, and so is a dataclass
+  that was modified in place. Such a change to an object of another class goes unnoticed.
+- Models with private attributes in such a place may be refused, or raise `RecursionError`.
+
+``update_stored()`` takes any of these values as JSON.
+"""
 
 from __future__ import annotations
 

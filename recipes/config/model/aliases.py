@@ -5,6 +5,10 @@ Take ``max_size: int = Field(alias="maxSize")`` in the section ``db``. A file ha
 restores ``maxSize``, because validators see the raw input. If one source has both spellings, the name wins.
 
 Three things are never translated: the keys of maps, an `AliasPath`, and a model in which one word can mean two fields.
+
+A key that is stored under an `AliasPath` is logged and ignored. If the model is a value in a map, such a key does
+apply, and overrides the field's name. One alias that contains a slash, or can mean two fields, turns off the
+translation for its whole model.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Resolves the aliases that a ``type`` statement creates."""
+"""Resolves the aliases that a ``type`` statement creates.
+
+A recursive alias, such as ``JsonValue``, has to be stored as one value. Keys for its parts are logged and ignored.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A factory counts as random once its field has changed, and it returns two different values in a row. Times and numbers
 are left alone, because a factory for those may be meant to advance.
+
+A field that is computed from the random one cannot be computed again from the first value if a validator converts that
+value, or if the application's own code builds the section.
 """
 
 from __future__ import annotations

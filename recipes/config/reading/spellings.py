@@ -3,6 +3,9 @@
 Files, environment variables and stored texts are all parsed into `Unquoted` values, and `settle` replaces those once
 the type is known. A field that takes numbers or booleans, or has no type, gets the value, and any other field the
 spelling. If its type allows both, or a tool does not know it, the value counts only if JSON would agree.
+
+A validator with ``mode="before"`` gets a plain ``8`` as a number, unless the whole field is a string or has
+``NoDecode``.
 """
 
 from __future__ import annotations
