@@ -13,6 +13,12 @@ Only the frames of generators are kept. Any other would keep the variables of al
 
 Other threads, signal handlers and finalizers can run at any point, so every change to a table is a single dict
 operation. A search reads a copy, and only the caller whose `pop` finds a guard gets it.
+
+A context manager class counts as a wrapper only if its ``__enter__`` and ``__exit__`` are undecorated, and call those
+of the recipe directly.
+
+A Ctrl-C just as a block ends can skip ``__exit__``, as with any context manager that is written in Python. If the
+program continues, the lock then stays held until its object is garbage-collected.
 """
 
 from __future__ import annotations
