@@ -147,6 +147,12 @@ class WatchingFromNow(Watching):
 
     etcd serves a watch from a past revision only every 100 ms, which would leave a contended lock idle most of the
     time. The price of starting now is one more read if the store has changed in between.
+
+    Two mistakes would leave a waiter asleep forever. One is to read again before the server has confirmed *all* of its
+    watches. The other is to read from a member that lags behind, so that read must be linearizable.
+
+    Use this class only to wait for a state, such as "this key is gone". A read cannot reveal a key that was created and
+    deleted in between, so events, topics and views start their watch at the revision of their read.
     """
 
     def __init__(self, backend: Waits, targets: Sequence[WatchTarget], read_revision: int) -> None:
