@@ -6,7 +6,6 @@ Values are passed as they are stored. A string that looks like a number or a boo
 
 from __future__ import annotations
 
-import mmap
 import os
 import re
 import signal
@@ -21,9 +20,6 @@ from coord.cli.options import Options
 from coord.cli.parsing import Command, argument
 from coord.cli.raw_config import RawConfig
 from coord.errors import UsageError
-
-_LINUX_VARIABLE_BYTES = 32 * mmap.PAGESIZE
-"""MAX_ARG_STRLEN, beyond which Linux refuses to start a program."""
 
 
 @click.command(cls=Command, example="coord env /app/ -- printenv LEVEL")
@@ -63,7 +59,7 @@ def _variables(config: RawConfig) -> dict[str, str]:
             raise UsageError(f"the key {path!r} has a null byte, which no variable can hold; change or move that key")
 
         name = re.sub("[^A-Za-z0-9]", "_", path).upper()
-        if sys.platform == "linux" and len(os.fsencode(f"{name}={text}")) >= _LINUX_VARIABLE_BYTES:
+        if len(os.fsencode(f"{name}={text}")) >= commands.variable_limit():
             raise UsageError(f"the value of the key {path!r} is too long for a variable; shorten it or move that key")
         if texts[paths.setdefault(name, path)] != text:
             raise UsageError(f"the keys {paths[name]!r} and {path!r} both give the variable {name}; rename one")
