@@ -52,7 +52,8 @@ async def server() -> AsyncIterator[Server]:
 
 async def call(server: Server, method: Method, request: Any) -> Any:
     table = server._table
-    reply = table.unary(table.routes[method.path])(FakeCall(("token", "root")), request.SerializeToString())
+    caller = FakeCall(("token", "root")) if server.member.state.auth.enabled else FakeCall()
+    reply = table.unary(table.routes[method.path])(caller, request.SerializeToString())
     return await reply if isinstance(reply, Pending) else reply
 
 
