@@ -173,5 +173,5 @@ def alive(pid: int) -> bool:
     try:
         with open(f"/proc/{pid}/stat") as file:
             return file.read().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except FileNotFoundError, ProcessLookupError:  # the latter if it is reaped between opening and reading
         return False
