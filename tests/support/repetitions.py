@@ -1,7 +1,8 @@
 """The cells of large test matrices that `.ci/run` leaves to ``nox -s "e2e(repetitions)"``.
 
 Each promise must keep a test in `.ci/run`, so the comments say what remains there. The list applies to the sessions
-`sim`, `e2e(faults)`, `e2e(process)` and `e2e(slow)`. The tables in `tests/e2e/shutdown` list the rows that remain.
+`sim`, `e2e(faults)`, `e2e(installations)`, `e2e(process)` and `e2e(slow)`. The tables in `tests/e2e/shutdown` list the
+rows that remain.
 """
 
 from fnmatch import fnmatchcase
@@ -20,6 +21,17 @@ REPETITIONS = {
         "*-asyncio-threads-outage",
         "*-asyncio-descriptors-server up",
     ],
+    # Each kind of work meets each of these ways on one API, and all other ways on every API that has them.
+    "test_the_work_finishes_before_the_block_ends": [
+        f"*-{api}-{way}-*-{kind}"
+        for api, kinds in (("blocking", ("callbacks", "worker")), ("asyncio", ("leader", "periodic")))
+        for way in ("normal", "exception", "SIGINT")
+        for kind in kinds
+    ],
+    # The README runs with the oldest versions, and all pages with the pinned ones.
+    "test_examples_run_with_the_oldest_versions": ["docs/*"],
+    # The other defects show that the simulation of members can fail.
+    "test_the_defect_is_found_and_its_seed_is_printed": ["no-backpressure", "image-votes"],
     # These run on the bundled server and on the newest etcd.
     "test_leader_can_be_asked_for_and_moved": ["etcd34-*"],
     "test_minority_refuses_writes_and_serves_old_reads": ["etcd34-*"],
@@ -29,12 +41,14 @@ REPETITIONS = {
         "LockScenario-giving up and reusing the key",
         "MembershipScenario-one that stays",
         "ProgressScenario-begun twice",
+        "QueueScenario-a key, room for one, and a gate",
         "QueueScenario-a worker on etcd",
         "QueueScenario-two consumers",
         "RegistryScenario-one instance that stays",
         "RegistryScenario-two of one client, again and again",
         "RLockScenario-two clients",
         "RWLockScenario-two readers behind a writer",
+        "SemaphoreScenario-two limits",
     ],
 }
 """Patterns for the IDs of parameters, by the name of the test function."""
