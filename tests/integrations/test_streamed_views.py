@@ -171,10 +171,11 @@ def test_the_other_kinds_of_responses(coord_client, tmp_path):
         assert [outcome(send, respond) for send, respond, _ in table] == [expected for *_, expected in table]
 
 
-@pytest.mark.parametrize("wrapper", ["werkzeug.wsgi", "gunicorn.http.wsgi"])
+@pytest.mark.parametrize("wrapper", [None, "gunicorn.http.wsgi"])
 @pytest.mark.parametrize(("headers", "expected"), [({}, LOCKED), ({"Range": "bytes=0-3"}, b"lock")])
 def test_flask_sends_a_file_in_any_wrapper(wrapper, headers, expected, coord_client):
-    environ = {"wsgi.file_wrapper": pytest.importorskip(wrapper).FileWrapper}  # `make test` does not install gunicorn
+    # `make test` does not install gunicorn.
+    environ = {"wsgi.file_wrapper": pytest.importorskip(wrapper).FileWrapper} if wrapper else {}
 
     def send_file():
         return flask.send_file(io.BytesIO(state()), "text/plain")
