@@ -21,7 +21,7 @@ REPETITIONS = {
         "*-asyncio-threads-outage",
         "*-asyncio-descriptors-server up",
     ],
-    # Each kind of work meets each of these ways on one API, and all other ways on every API that has them.
+    # For these three ways of leaving the block, each kind of work runs on one API instead of both.
     "test_the_work_finishes_before_the_block_ends": [
         f"*-{api}-{way}-*-{kind}"
         for api, kinds in (("blocking", ("callbacks", "worker")), ("asyncio", ("leader", "periodic")))
