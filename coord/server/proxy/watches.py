@@ -7,6 +7,8 @@ seen, so no event is duplicated.
 
 If a feed breaks, its watchers' streams are closed, and their clients resume as they would after any lost connection.
 The proxy does not resume on their behalf, because clients could then miss that the cluster was restored from a backup.
+
+A client that asks whether its watches are up to date gets a confirmation for each, whereas etcd sends one for all.
 """
 
 from __future__ import annotations
