@@ -7,6 +7,8 @@
 Each test gets its own process, timeout, directory and network, because they all use the same ports and one hung test
 would abort the rest. Output goes to `.etcd/suites/TEST/output`. The exit code is 1 if a test that is not listed in
 `FAILING` fails.
+
+TestWatchDelayForEvent and TestCtlV3ConsistentMemberList have tight time limits, and sometimes fail on a slow machine.
 """
 
 import argparse
