@@ -3,6 +3,9 @@
 A channel whose addresses change connects to all of them again, so groups should be small and stable. But gRPC retries
 and ejects only within a channel, so each group needs healthy instances. Those that start together may fail together,
 as in a bad release. They are therefore spread over all groups, and never form their own.
+
+The calls of a crashed instance all go to its own group until its registration expires. If nearly all instances are
+dead, a new channel's first call may go to a group without a live one, and fail unless it has ``wait_for_ready``.
 """
 
 from __future__ import annotations

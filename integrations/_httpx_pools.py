@@ -3,6 +3,9 @@
 A pool keeps 20 idle connections, so with more addresses, round robin would always need the one that it has just closed.
 A larger pool is no cure, because each request scans all of its connections. The addresses are therefore divided among
 several pools, each of which is a transport of httpx.
+
+A caller that passes ``limits=`` gets a single pool, and has to raise ``max_keepalive_connections`` for more than 20
+addresses.
 """
 
 from __future__ import annotations
