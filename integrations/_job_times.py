@@ -1,6 +1,9 @@
 """The times of APScheduler's jobs that each process chooses for itself: those of intervals, and those with jitter.
 
 A leader records when these jobs are next due, and its successor continues with these times instead of its own.
+
+A release that changes a job's ``start_date`` keeps its own times. However, a date cannot be told from APScheduler's
+default if it falls into the time that the process has been running, or is one interval later than that.
 """
 
 from __future__ import annotations
