@@ -3,8 +3,8 @@
 The changes in a copy of the settings are found by comparison, which has these limits:
 
 - Reading a missing key of a `defaultdict` changes it, so the whole map is stored.
-- In a list, a map or a union, objects without ``==`` cannot be compared. A new value is refused, and so is a dataclass
-  that was modified in place. Such a change to an object of another class goes unnoticed.
+- In a list, a map or a union, objects without ``==`` cannot be compared. A new value is refused, and so is one that
+  was modified in place.
 - Models with private attributes in such a place may be refused, or raise `RecursionError`.
 
 ``update_stored()`` takes any of these values as JSON.
@@ -13,7 +13,7 @@ The changes in a copy of the settings are found by comparison, which has these l
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -21,16 +21,31 @@ from coord._core.model import Default
 from coord.errors import UsageError
 from coord.recipes.config.keys import changed_fields
 from coord.recipes.config.model.aliases import named_path, spellings_of
-from coord.recipes.config.model.nodes import Record, find_field, has_model, is_nested_model, leaf_at
+from coord.recipes.config.model.nodes import UNTYPED, Record, find_field, has_model, is_nested_model, leaf_at
 from coord.recipes.config.model.paths import enclosing_paths, join_path, parent_paths
-from coord.recipes.config.model.values import as_record, copy_for_comparison, value_at
+from coord.recipes.config.model.values import as_record, copy_for_comparison, is_opaque, nested_values, value_at
 from coord.recipes.config.reading.encoding import encode, json_values
 from coord.recipes.config.reading.flattening import flatten
 from coord.recipes.config.reading.spellings import json_or_text, to_json
 from coord.recipes.config.reading.unions import union_above
 
 
-def modified_values(returned: Any, received: Any, original: Any, schema: Record) -> dict[str, Any]:
+def opaque_objects(settings: Any) -> list[tuple[Any, Any]]:
+    """Return the objects that a copy of the settings shares with them, each with its present content."""
+    objects = filter(is_opaque, nested_values(settings))
+    return [(part, _content_of(part)) for part in objects if not isinstance(part, Iterator)]  # reading would use it up
+
+
+def _content_of(part: Any) -> Any:
+    try:
+        return json_values({"": part}, UNTYPED)
+    except Exception:  # noqa: BLE001 - a default may be any object, and its `__str__` may raise anything
+        return None
+
+
+def modified_values(
+    returned: Any, received: Any, original: Any, schema: Record, objects: Iterable[tuple[Any, Any]] = ()
+) -> dict[str, Any]:
     """Return the values that an update function requests, by path. See `requested_values` for the errors.
 
     Args:
@@ -38,6 +53,7 @@ def modified_values(returned: Any, received: Any, original: Any, schema: Record)
         received: Its argument. A shallow copy shares its nested models, so the function may have modified them.
         original: A copy of the argument from before the call.
         schema: The fields of the model.
+        objects: The argument's `opaque_objects` from before the call.
     """
     values = requested_values(returned, schema)
     if isinstance(returned, Mapping):
@@ -50,6 +66,10 @@ def modified_values(returned: Any, received: Any, original: Any, schema: Record)
         for path in shared.keys() & incomparable:
             if not _differ_as_json(before[path], shared[path], path, schema):
                 before[path] = shared[path]
+
+    # An object that was modified in place has changed in `original` too.
+    if modified := {id(part) for part, content in objects if _content_of(part) != content}:
+        before = {path: value for path, value in before.items() if modified.isdisjoint(map(id, nested_values(value)))}
     return {path: value for path, value in values.items() if path not in before or before[path] != value}
 
 

@@ -3,11 +3,12 @@
 import itertools
 import re
 import secrets
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model, model_validator
+from pydantic import AfterValidator, BaseModel, Field, PlainValidator, Secret, SecretStr, create_model, model_validator
 from pydantic_settings import BaseSettings
 
 import coord
@@ -213,3 +214,38 @@ def test_a_change_to_an_object_without_equality_is_not_lost():
     assert not config.update(lambda current: current).fields
     with pytest.raises(UsageError, match="hosts"):
         config.update(in_place)
+
+
+class Address:
+    """A class that pydantic does not know, and that is stored as its text."""
+
+    def __init__(self, host: object) -> None:
+        self.host = str(host)
+
+    def __str__(self) -> str:
+        return self.host
+
+
+class Upstream(BaseModel):
+    address: Annotated[Address, PlainValidator(Address)] = Field(default_factory=lambda: Address("old"))
+    tokens: Secret[list[str]] = Field(default_factory=lambda: Secret(["old"]))
+    ports: Iterable[int] = Field(default_factory=lambda: iter([1]))
+
+
+@pytest.mark.parametrize(
+    ("modify", "stored"),
+    [
+        pytest.param(lambda current: setattr(current.address, "host", "new"), {"address": "new"}, id="an object"),
+        pytest.param(lambda current: current.tokens.get_secret_value().clear(), {"tokens": "[]"}, id="a secret"),
+        pytest.param(lambda current: next(current.ports), {}, id="reading an iterator changes nothing"),
+    ],
+)
+def test_a_change_inside_an_object_that_is_not_copied_is_stored(modify, stored):
+    def in_place(current):
+        modify(current)
+        return current
+
+    config = coord.config("/app/", Upstream)
+    config.update(in_place)
+
+    assert config.stored().texts == stored
