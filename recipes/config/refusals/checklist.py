@@ -5,13 +5,17 @@ They apply to writes only. A reader refuses nothing but values that its model re
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coord.recipes.config.edits import apply_texts
 from coord.recipes.config.keys import Texts
 from coord.recipes.config.reading.sources import Layers
-from coord.recipes.config.refusals.copied_secrets import check_copied_secrets, check_masked_secrets
+from coord.recipes.config.refusals.copied_secrets import (
+    check_copied_secrets,
+    check_masked_secrets,
+    check_unseen_secrets,
+)
 from coord.recipes.config.refusals.copied_settings import check_copied_settings
 from coord.recipes.config.refusals.neighbors import check_neighbors
 from coord.recipes.config.refusals.raw_values import check_spellings, check_texts, has_aliases
@@ -23,7 +27,7 @@ type Seen = tuple[Texts, Any]
 
 
 def check_write(
-    layers: Layers, before: Texts, after: Texts, requested: Mapping[str, Any] | None, seen: Iterable[Seen]
+    layers: Layers, before: Texts, after: Texts, requested: Mapping[str, Any] | None, seen: Sequence[Seen]
 ) -> None:
     """Check a change with the writer's own model.
 
@@ -38,6 +42,8 @@ def check_write(
         for texts, instance in seen:
             check_copied_secrets(layers, texts, instance, requested)
             check_copied_settings(layers, texts, instance, requested)
+        if not seen:
+            check_unseen_secrets(layers, before, requested)
         check_masked_secrets(layers, before, after)
         check_neighbors(layers, before, requested)
 

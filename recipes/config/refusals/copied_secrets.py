@@ -70,6 +70,13 @@ def check_copied_secrets(layers: Layers, texts: Mapping[str, str], received: Any
             )
 
 
+def check_unseen_secrets(layers: Layers, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
+    """Like `check_copied_secrets`, for a writer without `current`. Its caller may have read another one."""
+    if layers.has_external_sources and any(map(secrets_in, requested.values())):
+        with suppress(ConfigInvalid):  # an update may repair invalid values, which nobody can have read
+            check_copied_secrets(layers, texts, layers.build(texts).value, requested)
+
+
 def _external_secrets(layers: Layers, texts: Mapping[str, str], received: Any) -> list[Any]:
     """Return the contents of the secrets that an instance has from a file or the environment."""
     sources = Provenance(layers, texts)
