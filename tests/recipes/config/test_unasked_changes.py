@@ -5,7 +5,9 @@ import re
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from datetime import UTC, time
 from typing import Annotated
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainValidator, Secret, SecretStr, create_model, model_validator
@@ -249,3 +251,25 @@ def test_a_change_inside_an_object_that_is_not_copied_is_stored(modify, stored):
     config.update(in_place)
 
     assert config.stored().texts == stored
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+class Hours(BaseModel):
+    opens: time = time(8)
+    breaks: list[time] = []
+    in_berlin: Annotated[time, AfterValidator(lambda at: at.replace(tzinfo=BERLIN))] = time(8)
+
+
+def test_a_time_is_refused_if_it_would_lose_its_zone():
+    config = coord.config("/app/", Hours)
+    nine = time(9, tzinfo=BERLIN)
+
+    for changes in ({"opens": nine}, {"breaks": [nine]}):
+        with pytest.raises(UsageError, match="would lose its time zone"):
+            config.update(changes)
+    assert not config.stored().texts
+
+    assert config.update({"opens": time(9, tzinfo=UTC)}).new.opens.tzinfo is not None
+    assert config.update({"in_berlin": nine}).new.in_berlin.tzinfo is BERLIN
