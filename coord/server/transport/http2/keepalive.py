@@ -21,7 +21,8 @@ class KeepalivePolicy:
         ping_after_s: Ping a client that has been silent for this long; 0 for never.
         ping_timeout_s: Abort the connection if the client stays silent for this long after a ping.
         max_acknowledgement_delay_s: How long a delayed ping acknowledgement waits for other output. With 100 busy
-            connections, separate acknowledgements were half of the server's writes.
+            connections, separate acknowledgements were half of the server's writes. A client whose timeout for a ping
+            is shorter than this delay may drop a healthy connection; gRPC's default is 20 seconds.
     """
 
     max_concurrent_streams: int = 10_000
