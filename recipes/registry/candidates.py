@@ -15,7 +15,7 @@ from coord._core.route import Route
 from coord.recipes._base.views.snapshot import RangeSnapshot
 from coord.recipes.registry.balance import Balance
 from coord.recipes.registry.ejections import Ejected, Ejections
-from coord.recipes.registry.instance import Instance
+from coord.recipes.registry.instance import Instance, Report
 from coord.recipes.registry.panic_mode import NONE_RETAINED
 from coord.recipes.registry.pool import Pool
 
@@ -65,15 +65,17 @@ class Candidates:
         touched: The instances that have failed, or whose load has changed, since `refresh`. Any thread may add one.
     """
 
-    def __init__(self, balance: Balance, ejections: Ejections, load: dict[bytes, list[None]]) -> None:
+    def __init__(self, balance: Balance, ejections: Ejections, load: dict[bytes, list[None]], report: Report) -> None:
         self.touched: dict[bytes, None] = {}  # not a set, whose `pop` stays slow once it has been large
         self._balance = balance
         self._load = load
+        self._report = report
         self._new_pool = partial(Pool, balance, load, OrderedDict())
 
         self._snapshot: RangeSnapshot[Instance] | None = None
         self._retained = NONE_RETAINED
         self._usable: dict[bytes, Instance] = {}
+        self._copies: dict[bytes, Instance] = {}  # of those that have been picked since their last change
         self._ejected = Ejected(ejections)
 
         self._by_tags: dict[tuple[str, ...], _Table[tuple[tuple[str | None, ...], int]]] = {}  # by their names
@@ -88,8 +90,6 @@ class Candidates:
             touched.update(dict.fromkeys(moved))
         if now >= self._ejected.next_end:
             touched.update(dict.fromkeys(self._ejected.ended(now)))
-        if not touched:
-            return
 
         while touched:
             key, _ = touched.popitem()  # first, so that a request that ends meanwhile adds it again
@@ -100,6 +100,8 @@ class Candidates:
                 table.recount(key)
             if not usable and not self._load.get(key):
                 self._load.pop(key, None)
+        if not moved:
+            return
 
         moved.update(self._ejected.settle(len(self._usable)))
         for key in moved:
@@ -117,6 +119,7 @@ class Candidates:
         self._retained = retained
 
         for key, instance in changes.items():
+            self._copies.pop(key, None)
             if instance is not None and instance.available:
                 self._usable[key] = instance
             else:
@@ -129,8 +132,15 @@ class Candidates:
             table.update(key, instance)
         return table
 
-    def choose(self, route: Route, exclude: Collection[bytes]) -> Instance | None:
-        """Return the instance for a request without a shard, if there is one."""
+    def instance(self, key: bytes) -> Instance:
+        """Return a usable instance as a caller gets it, so that its `failed` works."""
+        copy = self._copies.get(key)
+        if copy is None:
+            copy = self._copies[key] = self._usable[key]._reporting_to(self._report)
+        return copy
+
+    def choose(self, route: Route, exclude: Collection[bytes]) -> bytes | None:
+        """Return the key of the instance for a request without a shard, if there is one."""
         table = self._by_tags.get(route.names)
         if table is None:
             if len(self._by_tags) >= _MAX_TAG_TABLES:
@@ -143,7 +153,7 @@ class Candidates:
                 for standing in standings:
                     pool = table.pools.get((values, standing))
                     if pool is not None and (key := pool.choose(route.key, exclude)) is not None:
-                        return self._usable[key]
+                        return key
         return None
 
     def _tag_labels(
@@ -155,8 +165,8 @@ class Candidates:
             standing = _PREFERRED if self._balance.zone in (None, instance.zone) else _OTHER_ZONE
         return [(tuple(map(instance.metadata.get, names)), standing)]
 
-    def owner(self, shard_hash: int, exclude: Collection[bytes]) -> Instance | None:
-        """Return an instance that has announced a key's shard. There are two while an announcement is late."""
+    def owner(self, shard_hash: int, exclude: Collection[bytes]) -> bytes | None:
+        """Return the key of an instance that has announced a shard. There are two while an announcement is late."""
         by_count, by_shard = self._shard_tables()
         owners = [
             key
@@ -165,7 +175,7 @@ class Candidates:
             for key in pool.weights
             if key not in exclude
         ]
-        return self._usable[min(owners)] if owners else None
+        return min(owners, default=None)
 
     @property
     def has_shards(self) -> bool:

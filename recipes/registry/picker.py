@@ -13,8 +13,7 @@ A pick for a shard skips all that, and looks up who has announced it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping
 
 from coord._core import fork
 from coord._core.atomic import AtomicSlot
@@ -35,8 +34,11 @@ class Picker:
     therefore takes those out of the picker while it works, and one that finds none builds them again.
     """
 
-    def __init__(self, service: str, balance: Balance, tags: Mapping[str, str] = frozendict()) -> None:
+    def __init__(
+        self, service: str, balance: Balance, clock: Callable[[], float], tags: Mapping[str, str] = frozendict()
+    ) -> None:
         self._service = service
+        self._clock = clock
         self._tags = tags  # the view's own filter, which only error messages need
         self._balance = balance
         self._ejections = Ejections()
@@ -50,7 +52,6 @@ class Picker:
         snapshot: RangeSnapshot[Instance],
         retained: Mapping[bytes, Instance],
         route: Route,
-        now: float,
         *,
         exclude: Collection[bytes] = (),
         counted: bool,
@@ -66,21 +67,22 @@ class Picker:
         if self._balance.requires_key and route.key is None and route.shard is None:
             raise UsageError('balance="sticky" requires a key: call pick(key)')
 
+        now = self._clock()
         with snapshot._lock:  # the mirror's: with a lock of our own, a finalizer could take the two in the other order
             candidates = self._take_candidates()
             candidates.refresh(snapshot, retained, now)
             if route.shard is None:
-                chosen = candidates.choose(route, exclude)
+                key = candidates.choose(route, exclude)
             else:
-                chosen = candidates.owner(route.shard, exclude)
+                key = candidates.owner(route.shard, exclude)
 
-            if chosen is None:
+            if key is None:
                 error = self._no_instances(candidates, route, excludes=bool(exclude))
                 self._candidates.fill(candidates)
                 raise error
 
+            chosen = candidates.instance(key)
             if counted:
-                key = chosen.key
                 self._load.setdefault(key, []).append(None)
                 self._touched[key] = None
             self._candidates.fill(candidates)
@@ -97,7 +99,7 @@ class Picker:
 
         candidates = self._candidates.take()
         if candidates is None or candidates.touched is not self._touched:
-            candidates = Candidates(self._balance, self._ejections, self._load)
+            candidates = Candidates(self._balance, self._ejections, self._load, self.failed)
             self._touched = candidates.touched
         return candidates
 
@@ -115,12 +117,14 @@ class Picker:
         """Mark a counted request as finished. This takes no lock, because garbage collection calls it."""
         key = instance.key
         self._touched[key] = None  # in case an interrupt ends this call
-        with suppress(LookupError):  # a signal handler has pruned the entry while the request was being counted
+        try:
             self._load[key].pop()
+        except LookupError:  # a signal handler has pruned the entry while the request was being counted
+            pass
         self._touched[key] = None  # in case a pick has run meanwhile
 
-    def failed(self, instance: Instance, now: float) -> None:
+    def failed(self, instance: Instance) -> None:
         """Record a failed call."""
         key = instance.key
-        self._ejections.failed(key, now)
+        self._ejections.failed(key, self._clock())
         self._touched[key] = None

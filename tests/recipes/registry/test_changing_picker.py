@@ -35,7 +35,7 @@ class World:
         self.strategy = strategy
         self.zone = self.random.choice([None, "x"])
         self.ids = [f"i{number}" for number in range(size or self.random.choice([2, 5, 30]))]
-        self.picker = picker.Picker("s", balance.Balance(strategy, self.zone, random.Random(seed)))
+        self.picker = picker.Picker("s", balance.Balance(strategy, self.zone, random.Random(seed)), lambda: self.now)
         self.now = 0.0
         self.retained = NONE_RETAINED
         self.failures = {}  # by key: the number of ejections in a row, the start of the last, and the latest failure
@@ -70,7 +70,7 @@ class World:
     def fail(self):
         self.now += self.random.random() / 100
         instance = self.instance(self.random.choice(self.ids))
-        self.picker.failed(instance, self.now)
+        self.picker.failed(instance)
 
         streak, began, _ = self.failures.get(instance.key, (0, -math.inf, None))
         if self.now >= began + seconds(streak):
@@ -94,7 +94,7 @@ class World:
         acceptable = self.acceptable(snapshot, route, exclude)
         counted = self.random.random() < 0.5
         try:
-            chosen = self.picker.pick(snapshot, self.retained, route, self.now, exclude=exclude, counted=counted)
+            chosen = self.picker.pick(snapshot, self.retained, route, exclude=exclude, counted=counted)
         except NoInstances:
             assert not acceptable
         else:
@@ -164,16 +164,14 @@ def test_every_pick_is_one_that_a_plain_picker_could_make(seed, strategy, monkey
 @pytest.mark.parametrize("strategy", STRATEGIES[:3])
 def test_the_shares_follow_the_weights_after_many_changes(strategy):
     world = World(1, strategy, size=8)
-    world.picker = picker.Picker("s", balance.Balance(strategy, None, random.Random(1)))
+    world.picker = picker.Picker("s", balance.Balance(strategy, None, random.Random(1)), lambda: world.now)
     world.zone = None
     world.run(300)
 
     everyone = make_route(None, None, None)
     weights = {one.id: 1 if strategy == "random" else one.weight for one in world.mirror.available}
-    later = world.now + 1000  # no ejection lasts that long
-    picks = [
-        world.picker.pick(world.mirror.snapshot, NONE_RETAINED, everyone, later, counted=False) for _ in range(6000)
-    ]
+    world.now += 1000  # no ejection lasts that long
+    picks = [world.picker.pick(world.mirror.snapshot, NONE_RETAINED, everyone, counted=False) for _ in range(6000)]
 
     expected = {name: 6000 * weight / sum(weights.values()) for name, weight in weights.items()}
     assert Counter(one.id for one in picks) == pytest.approx(expected, rel=0.15)
@@ -188,7 +186,7 @@ def test_an_interrupt_that_ends_a_pick_leaves_no_trace():
     def pick():
         with suppress(KeyboardInterrupt, NoInstances):
             route = make_route(None, None, None)
-            world.picker.pick(world.mirror.snapshot, world.retained, route, world.now, counted=False)
+            world.picker.pick(world.mirror.snapshot, world.retained, route, counted=False)
 
     world = World(3, "least_loaded", size=5)
     for interrupt in everywhere(balance, candidates, ejections, pool):
@@ -204,7 +202,7 @@ def test_a_pick_looks_only_at_what_has_changed(monkeypatch):
 
     def pick_all():
         for route in (*routes, make_route("familiar", None, None)):
-            world.picker.pick(world.mirror.snapshot, NONE_RETAINED, route, world.now, counted=True)
+            world.picker.pick(world.mirror.snapshot, NONE_RETAINED, route, counted=True)
 
     pick_all()
     visited = []
@@ -222,11 +220,11 @@ def service(strategy, size, seed=1):
     mirror = InstanceMirror(Sandbox().client()._backend, "s")
     instances = [new_instance("s", f"i{number}:1", id=f"i{number}") for number in range(size)]
     mirror._update({one.key: one for one in instances}, revision=1)
-    view = picker.Picker("s", balance.Balance(strategy, None, random.Random(seed)))
+    view = picker.Picker("s", balance.Balance(strategy, None, random.Random(seed)), lambda: 0)
 
     def pick(key=None, tags=None, *, counted=False, exclude=()):
         route = make_route(key, tags, None)
-        return view.pick(mirror.snapshot, NONE_RETAINED, route, 0.0, counted=counted, exclude=exclude)
+        return view.pick(mirror.snapshot, NONE_RETAINED, route, counted=counted, exclude=exclude)
 
     return mirror, pick
 
@@ -293,6 +291,6 @@ def test_the_load_of_instances_that_have_left_is_forgotten():
     world.retained = NONE_RETAINED
     world.mirror._update(dict.fromkeys(world.mirror.snapshot), revision=1)
     with pytest.raises(NoInstances):
-        world.picker.pick(world.mirror.snapshot, NONE_RETAINED, make_route(None, None, None), world.now, counted=False)
+        world.picker.pick(world.mirror.snapshot, NONE_RETAINED, make_route(None, None, None), counted=False)
 
     assert not world.picker._load

@@ -40,6 +40,18 @@ def test_a_view_that_a_finalizer_saves_is_updated_until_it_is_freed(coord_client
     until(lambda: gc.collect() >= 0 and not following.active, "the view has stopped watching")
 
 
+def test_a_view_that_has_picked_needs_no_collection_to_end(coord_client: coord.Client, gc_paused: None) -> None:
+    """The view keeps the instances that it has returned, so they must not refer to it."""
+    coord_client.register("orders", "127.0.0.1:1").open()
+    view = coord_client.discover("orders").open()
+    following = view._followed()
+    instance = view.pick()
+
+    del view
+    until(lambda: not following.active, "the view has stopped watching")
+    instance.failed()
+
+
 def test_an_iterator_keeps_its_view(coord_client: coord.Client) -> None:
     coord_client.register("orders", "127.0.0.1:1").open()
     changes = coord_client.discover("orders").open().changes()

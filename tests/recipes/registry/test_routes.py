@@ -29,14 +29,14 @@ def instance(name, zone="", shards=(), count=0, **metadata):
 def picker_of(*instances, balance="round_robin", zone=None, failed=()):
     mirror = InstanceMirror(Sandbox().client()._backend, "s")
     mirror._update({one.key: one for one in instances}, revision=1)
-    picker = Picker("s", Balance(balance, zone, random.Random(1)))
+    picker = Picker("s", Balance(balance, zone, random.Random(1)), lambda: 0)
     for name in failed:
-        picker.failed(instance(name), now=0)
+        picker.failed(instance(name))
 
     def pick(key=None, *, tags=None, shard=None, exclude=""):
         keys = {instance(name).key for name in exclude}
         route = make_route(key, tags, shard)
-        return picker.pick(mirror.snapshot, NONE_RETAINED, route, now=0, exclude=keys, counted=False).id
+        return picker.pick(mirror.snapshot, NONE_RETAINED, route, exclude=keys, counted=False).id
 
     return pick
 
