@@ -29,4 +29,4 @@ def test_a_pull_request_runs_the_sessions_of_ci_run() -> None:
 
 def test_the_oldest_and_newest_frameworks_and_the_other_suites_run_weekly() -> None:
     suites = {name for name in sessions_tagged("release") if name.startswith("e2e(")}
-    assert sessions_in("weekly.yml") == {"oldest", "newest", *suites}
+    assert sessions_in("weekly.yml") == {"all_types", "oldest", "newest", *suites}
