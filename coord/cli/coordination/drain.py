@@ -43,7 +43,7 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
 
     if not addresses:
         output.problem("coord drain: no registered instance matches; the drain applies to any that registers later")
-        output.problem("coord drain: instances registered with --layout go, traefik or skydns cannot be drained")
+        output.problem("coord drain: check the name with `coord services`; instances in other layouts cannot be drained")
 
 
 @app.command(example="coord drain remove orders 127.0.0.1:8080")
