@@ -6,7 +6,7 @@ make a real change, and ``lock $UNSET -- nice backup`` would run ``backup`` unde
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -16,6 +16,26 @@ from coord.cli.options import SKIP_VERIFY
 
 _ARGUMENTS_BEFORE_COMMAND: Final = {"lock": ("NAME",), "env": ("PREFIX",), "register": ("SERVICE", "ADDRESS")}
 """The subcommands that run another program, and their own arguments."""
+
+_SURVEYS: Final = frozenset(
+    (
+        "config list",
+        "doctor",
+        "drain list",
+        "history",
+        "jobs list",
+        "list",
+        "locks",
+        "queue list",
+        "record-history",
+        "services",
+        "snapshot finish",
+    )
+)
+"""The subcommands that can cover a whole namespace. Given two, they would seem to have covered both.
+
+The others act on what the user names, so a second ``--namespace`` can only be an override, which scripts rely on.
+"""
 
 
 class Gap(NamedTuple):
@@ -43,12 +63,22 @@ class CommandLine:
         self._root_options = _options(root)
         self._own_options = {"-h": False, "--help": False}
         self._arguments = 0
+        self._path: list[str] = []  # such as ["queue", "list"]
+        self._namespaces: defaultdict[int, set[str]] = defaultdict(set)  # by the length of the path before them
 
         self._unread = deque(words)
         self._global_words: list[str] = []
         self._leading_words: list[str] = []  # up to the name of the subcommand, and then the options of `lock`
         self._other_words: list[str] = []
         self._read()
+
+    @property
+    def surveys_several_namespaces(self) -> bool:
+        """Whether one of `_SURVEYS` has different namespaces on the same side of its name.
+
+        One that follows the name overrides one that precedes it, as in a shell alias.
+        """
+        return " ".join(self._path) in _SURVEYS and any(len(values) > 1 for values in self._namespaces.values())
 
     def reordered(self) -> list[str]:
         """Return the words with the options where click expects them, so that they can appear anywhere, as in etcdctl.
@@ -75,6 +105,7 @@ class CommandLine:
                 if found is None:
                     return  # click reports the unknown command
                 self._subcommand = found
+                self._path.append(word)
                 self._own_options |= _options(found)
                 self._leading_words.append(self._unread.popleft())
             elif name == "lock" and self._arguments:
@@ -103,6 +134,9 @@ class CommandLine:
             words.append(following)
 
         name, equals, value = word.partition("=")
+        if name == "--namespace":
+            self._namespaces[len(self._path)].add(value if equals else words[-1])
+
         is_lock_option = self._subcommand.name == "lock" and name in self._own_options
         if name == "-w" and equals:  # after a short option, click would take "=" for a part of the value
             self._global_words += [name, value]
