@@ -42,7 +42,7 @@ class Tls:
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
-            raise UsageError("Tls needs both cert and key, or neither")
+            raise UsageError("Tls needs both cert and key, or neither; for the coord command, pass --cert and --key")
 
     def __repr__(self) -> str:
         shown = [f"{name}=…" for name in ("ca", "cert", "key") if getattr(self, name) is not None]

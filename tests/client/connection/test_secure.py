@@ -123,6 +123,11 @@ def test_rejected_certificates(ask: Send, authority: Authority, mistake: str, me
         assert caught.value.status.code == statuses.UNAUTHENTICATED
         assert not caught.value.sent
 
+    # The advice must suit both the command and a program.
+    option = {"no authority": "--cacert", "no certificate": "--cert and --key"}.get(mistake, "another name")
+    assert option in caught.value.status.text
+    assert "in Python, set coord.Tls(" in caught.value.status.text
+
 
 def test_a_server_without_tls(ask: Send) -> None:
     server = ScriptedServer()
