@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -42,8 +43,21 @@ def add(options: Options, service: str, instance: str | None, reason: str, durat
         output.line("drained " + ", ".join(with_masked_password(address, "***") for address in addresses))
 
     if not addresses:
-        output.problem("coord drain: no registered instance matches; the drain applies to any that registers later")
-        output.problem("coord drain: check the name with `coord services`; instances in other layouts cannot be drained")
+        output.problem(
+            f"coord drain: no registered instance of {service!r} matches; check the name with `coord services` "
+            "(instances in other layouts cannot be drained)"
+        )
+        output.problem(
+            "coord drain: the drain is stored, and applies to any that registers later; "
+            f"remove it with `{_removal(service, instance)}`"
+        )
+
+
+def _removal(service: str, instance: str | None) -> str:
+    """Return the command that removes a drain."""
+    words = [service, with_masked_password(instance, "***")] if instance else [service]
+    separator = ["--"] if any(word.startswith("-") for word in words) else []
+    return shlex.join(["coord", "drain", "remove", *separator, *words])
 
 
 @app.command(example="coord drain remove orders 127.0.0.1:8080")
