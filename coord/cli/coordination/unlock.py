@@ -76,7 +76,8 @@ def _describe(holder: Contender) -> str:
 def _show_other_keys(client: Client, holder: Contender) -> None:
     """List what else is deleted when the holder's lease is revoked, except for the key that describes its process."""
     lease = client.lease.time_to_live(holder.lease, keys=True)
-    others = sorted(key for key in lease.keys if key != holder.key and not key.startswith(PROCESSES))
+    process_key = PROCESSES + b"%x" % holder.lease  # in the holder's namespace, which may differ from this client's
+    others = sorted(key for key in lease.keys if key != holder.key and not key.endswith(process_key))
     if not others:
         return
 
