@@ -1,4 +1,4 @@
-# From the root of the repository: docker build -f deploy/Dockerfile -t coord:2.0.0 .
+# From the root of the repository: docker build -f deploy/Dockerfile -t coord:3.0.0 .
 
 FROM python:3.15-slim AS build
 WORKDIR /src

@@ -19,7 +19,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: shop
-          image: coord:2.0.0
+          image: coord:3.0.0
           command: [python, /srv/shop/app.py]
           env:
             - {name: COORD_ENDPOINTS, value: "file:///run/secrets/shop"}

@@ -39,7 +39,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: console
-          image: coord:2.0.0
+          image: coord:3.0.0
           args: [ui, --host=0.0.0.0, --token-file=/run/secrets/console/token]
           env:
             - name: COORD_ENDPOINTS

@@ -90,7 +90,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: coord}
       containers:
         - name: coord
-          image: coord:2.0.0
+          image: coord:3.0.0
           env:
             - name: ETCD_NAME
               valueFrom:

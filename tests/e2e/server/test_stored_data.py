@@ -8,6 +8,7 @@ The process that wrote the data never exited, so its locks, its registrations an
 
 import base64
 import json
+import re
 import shutil
 import subprocess
 import time
@@ -38,7 +39,7 @@ from tests.e2e.support import subprocesses
 from tests.server.storage.archives import unpack
 from tests.support import golang
 from tests.support.cli import CliResult, run_cli
-from tests.support.servers import ETCD, Port, ServerProcess
+from tests.support.servers import ETCD, ServerProcess
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
@@ -68,6 +69,7 @@ def release_of(archive: Path) -> str:
 
 
 since_2_0 = pytest.mark.parametrize("stored", ARCHIVES[1:], indirect=True, ids=release_of)
+since_3_0 = pytest.mark.parametrize("stored", ARCHIVES[2:], indirect=True, ids=release_of)
 on_one_server = pytest.mark.parametrize("server", ["stopped"], indirect=True)  # the other tests compare the servers
 
 
@@ -302,14 +304,20 @@ def test_services_and_members(client):
         assert [(member.id, member.metadata) for member in party.members] == [("worker-1", {"role": "indexer"})]
 
 
-def test_cache_files_are_used_without_a_server(stored):
-    unused = Port()
-    with coord.connect(f"http://127.0.0.1:{unused.number}", timeout=0.5) as client:
-        with client.config("app", defaults=DEFAULTS, cache_file=stored / "settings.json") as config:
+def for_port(port: int, cache_file: Path) -> Path:
+    """Since 3.0.0, a cache file names its server. The writer's port may be in use now, so replace that number."""
+    text = cache_file.read_text(encoding="utf-8")
+    cache_file.write_text(re.sub(r'("endpoints": \[\s*"127\.0\.0\.1):\d+', rf"\1:{port}", text), encoding="utf-8")
+    return cache_file
+
+
+def test_cache_files_are_used_without_a_server(stored: Path, closed_port: int) -> None:
+    settings, services = (for_port(closed_port, stored / name) for name in ("settings.json", "services.json"))
+    with coord.connect(f"http://127.0.0.1:{closed_port}", timeout=0.5) as client:
+        with client.config("app", defaults=DEFAULTS, cache_file=settings) as config:
             assert (config.current, config.stale) == (SETTINGS, True)
-        with client.discover("api", cache_file=stored / "services.json") as view:
+        with client.discover("api", cache_file=services) as view:
             assert [(each.id, each.drained) for each in view.registered] == [("a", False), ("b", True)]
-    unused.close()
 
 
 @pytest.mark.real_etcd
@@ -433,7 +441,8 @@ def test_the_secrets_types_and_export_of_a_stopped_application(
     stored: Path, server: ServerProcess, client: coord.Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def config(*words: str) -> CliResult:
-        result = run_cli(capsys, f"--endpoints={server.endpoint}", "--user=root:root's password", "config", *words)
+        patient = f"--endpoints={server.endpoint}", f"--command-timeout={PATIENCE}s"  # the server is still starting
+        result = run_cli(capsys, *patient, "--user=root:root's password", "config", *words)
         assert result.code == 0, result.err
         return result
 
@@ -499,9 +508,10 @@ def test_a_padded_entry_of_the_log(client: coord.Client) -> None:
 
 @since_2_0
 def test_the_copy_of_lost_settings_serves_as_a_cache_file(stored: Path, closed_port: int) -> None:
+    copy = for_port(closed_port, stored / "emptied.json.previous")
     with (
         coord.connect(f"http://127.0.0.1:{closed_port}") as client,
-        client.config("app", defaults=DEFAULTS, cache_file=stored / "emptied.json.previous", timeout=0.5) as config,
+        client.config("app", defaults=DEFAULTS, cache_file=copy, timeout=0.5) as config,
     ):
         assert config.current == SETTINGS
 
@@ -510,3 +520,29 @@ def test_the_copy_of_lost_settings_serves_as_a_cache_file(stored: Path, closed_p
 def test_a_clusters_folder_knows_who_has_had_a_key(stored: Path) -> None:
     with pytest.raises(UsageError, match="shop has had another key"):
         ClusterFolder(stored / "cluster").refuse_second_key("shop")
+
+
+# --- The formats that 3.0.0 has added
+
+
+@since_3_0
+@on_one_server
+def test_shards_waiting_work_and_a_history_with_secrets(client: coord.Client) -> None:
+    with client.discover("tenants") as view:
+        assert view.pick(shard="acme", timeout=0).shards == (0, 1, 2, 3)
+
+    [job] = client.queue("postponed").delayed().jobs
+    assert job.postponed
+    assert client.queue("batches").closed_gate() == coord.QueueGate(count=3)
+
+    with client.party("guests") as party:
+        assert [member.anonymous for member in party.members] == [True]
+
+    [entry] = client.config("vault").history()
+    assert (entry.texts, entry.secrets) == ({"country": "SE"}, ("password",))
+
+
+@since_3_0
+@pytest.mark.parametrize("server", ["restored"], indirect=True)
+def test_a_restore_is_still_unfinished(client: coord.Client) -> None:
+    assert any("coord snapshot finish" in finding.advice for finding in client.doctor())

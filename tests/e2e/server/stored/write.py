@@ -312,6 +312,25 @@ def write_owners(client, directory):
     return owners
 
 
+def write_shards(client: coord.Client) -> object:
+    """Return an instance that has announced all of its shards."""
+    owner = client.register("tenants", "http://127.0.0.1:8006", id="f", shards=4, ttl=TTL).open()
+    wait_for(lambda: [each.shards for each in client.instances("tenants")] == [(0, 1, 2, 3)])
+    return owner
+
+
+def write_waiting(client: coord.Client) -> object:
+    """Leave a postponed job, and a consumer behind a closed gate. Return a member of a party that has no ID."""
+    postponed = client.queue("postponed")
+    postponed.put("later")
+    postponed.take().postpone(timedelta(seconds=CENTURY))
+
+    batches = client.queue("batches", gate=coord.QueueGate(count=3), ttl=TTL)
+    threading.Thread(target=batches.take, daemon=True).start()
+    wait_for(batches.closed_gate)
+    return client.party("guests").join(ttl=TTL).open()
+
+
 def write_delayed_release(client: coord.Client) -> object:
     """Release a lock under which a function still runs, and return another lock that was acquired after that."""
     started = threading.Event()
@@ -375,6 +394,8 @@ def write_bundled(directory):
             write_schemas(client, url, directory),
             write_jobs(client),
             write_owners(client, directory),
+            write_shards(client),
+            write_waiting(client),
             write_delayed_release(client),
             write_old_progress(client, url),
         ]
