@@ -5,6 +5,7 @@ The changes in a copy of the settings are found by comparison, which has these l
 - Reading a missing key of a `defaultdict` changes it, so the whole map is stored.
 - In a list, a map or a union, objects without ``==`` cannot be compared. A new value is refused, and so is one that
   was modified in place.
+- An object of another class counts as changed if its stored form, usually its `str`, changes during the call.
 - Models with private attributes in such a place may be refused, or raise `RecursionError`.
 
 ``update_stored()`` takes any of these values as JSON.
@@ -23,7 +24,7 @@ from coord.recipes.config.keys import changed_fields
 from coord.recipes.config.model.aliases import named_path, spellings_of
 from coord.recipes.config.model.nodes import UNTYPED, Record, find_field, has_model, is_nested_model, leaf_at
 from coord.recipes.config.model.paths import enclosing_paths, join_path, parent_paths
-from coord.recipes.config.model.values import as_record, copy_for_comparison, is_opaque, nested_values, value_at
+from coord.recipes.config.model.values import as_record, copy_for_comparison, shared_objects, value_at
 from coord.recipes.config.reading.encoding import encode, json_values
 from coord.recipes.config.reading.flattening import flatten
 from coord.recipes.config.reading.spellings import json_or_text, to_json
@@ -32,7 +33,7 @@ from coord.recipes.config.reading.unions import union_above
 
 def opaque_objects(settings: Any) -> list[tuple[Any, Any]]:
     """Return the objects that a copy of the settings shares with them, each with its present content."""
-    objects = filter(is_opaque, nested_values(settings))
+    objects = shared_objects(settings)
     return [(part, _content_of(part)) for part in objects if not isinstance(part, Iterator)]  # reading would use it up
 
 
@@ -69,7 +70,10 @@ def modified_values(
 
     # An object that was modified in place has changed in `original` too.
     if modified := {id(part) for part, content in objects if _content_of(part) != content}:
-        before = {path: value for path, value in before.items() if modified.isdisjoint(map(id, nested_values(value)))}
+        for path, value in list(before.items()):
+            # `before` has only the entries of a map, and not the object that holds them.
+            if not modified.isdisjoint(map(id, shared_objects([value, value_at(original, path)]))):
+                del before[path]
     return {path: value for path, value in values.items() if path not in before or before[path] != value}
 
 

@@ -3,10 +3,11 @@
 import itertools
 import re
 import secrets
+from collections import UserDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, time
-from typing import Annotated
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -228,7 +229,19 @@ class Address:
         return self.host
 
 
+class Zones(set):
+    """Unlike a plain set, it is not made read-only."""
+
+
+def contains_itself() -> UserDict:
+    mapping = UserDict()
+    mapping["itself"] = mapping
+    return mapping
+
+
 class Upstream(BaseModel):
+    limits: Annotated[dict[str, int], AfterValidator(UserDict)] = Field(default_factory=UserDict)
+    zones: Annotated[set[str], AfterValidator(Zones)] = Field(default_factory=Zones)
     address: Annotated[Address, PlainValidator(Address)] = Field(default_factory=lambda: Address("old"))
     tokens: Secret[list[str]] = Field(default_factory=lambda: Secret(["old"]))
     ports: Iterable[int] = Field(default_factory=lambda: iter([1]))
@@ -239,6 +252,8 @@ class Upstream(BaseModel):
     [
         pytest.param(lambda current: setattr(current.address, "host", "new"), {"address": "new"}, id="an object"),
         pytest.param(lambda current: current.tokens.get_secret_value().clear(), {"tokens": "[]"}, id="a secret"),
+        pytest.param(lambda current: current.limits.update(a=1), {"limits": '{"a":1}'}, id="a mapping"),
+        pytest.param(lambda current: current.zones.add("a"), {"zones": '["a"]'}, id="a set"),
         pytest.param(lambda current: next(current.ports), {}, id="reading an iterator changes nothing"),
     ],
 )
@@ -251,6 +266,13 @@ def test_a_change_inside_an_object_that_is_not_copied_is_stored(modify, stored):
     config.update(in_place)
 
     assert config.stored().texts == stored
+
+
+def test_a_default_that_contains_itself_does_not_prevent_an_update():
+    model = create_model("Model", workers=(int, 1), context=(Any, Field(default_factory=contains_itself)))
+    config = coord.config("/app/", model)
+
+    assert config.update(lambda current: current.model_copy(update={"workers": 2})).fields == ("workers",)
 
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -273,3 +295,23 @@ def test_a_time_is_refused_if_it_would_lose_its_zone():
 
     assert config.update({"opens": time(9, tzinfo=UTC)}).new.opens.tzinfo is not None
     assert config.update({"in_berlin": nine}).new.in_berlin.tzinfo is BERLIN
+
+
+class Branches(BaseModel):
+    by_weekday: dict[int, time] = {}
+    hours: list[Hours] = []
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param({"by_weekday/1": time(9, tzinfo=BERLIN)}, id="a key that is no string"),
+        pytest.param({"hours": [Hours(opens=time(9, tzinfo=BERLIN))]}, id="beside one that keeps its zone"),
+    ],
+)
+def test_a_nested_time_is_refused_if_it_would_lose_its_zone(changes):
+    config = coord.config("/app/", Branches)
+    with pytest.raises(UsageError, match="would lose its time zone"):
+        config.update(changes)
+
+    assert config.update({"hours": [Hours(in_berlin=time(8))]}).fields == ("hours",)
