@@ -17,7 +17,7 @@ from coord._core.waiting import Mailbox, runner_of_caller
 from coord.errors import ClosedError, UsageError
 from coord.recipes._base.recipe import Background, RecipeClient
 from coord.recipes.registry.instance import Instance
-from coord.recipes.registry.rotation import Standing
+from coord.recipes.registry.rotation import FIRST_READ_SECONDS, Standing, allow_first_read
 lazy from coord.recipes._blocking.membership.partitioner import Partitioner
 lazy from coord.recipes.registry.mirror import OwnService
 
@@ -33,22 +33,33 @@ class RotationEvent(Checked, ProcessLocal):
         return self.is_set()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {'set' if self.is_set() else 'not set'}>"
+        return f"<{type(self).__name__} {'set' if self._standing.is_out else 'not set'}>"
 
     def is_set(self) -> bool:
-        """Return whether the instance is out of rotation."""
+        """Return whether the instance is out of rotation.
+
+        In blocking code, the first call waits up to a second for the drains. In asyncio, it can miss one; use
+        ``wait(0)`` there.
+        """
+        if self._standing.first_read_left(self._now()):
+            allow_first_read(self.wait)
         return self._standing.is_out
 
     def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until the instance is out of rotation. Return False if `timeout` seconds pass first."""
+        """Wait until the instance is out of rotation. Return False if `timeout` seconds pass first.
+
+        Even a shorter timeout gives the first read of the drains a second.
+        """
         limit = timeout_seconds(at_least_zero(timeout), None)
         until = None if limit is None else self._now() + limit
         changed = Mailbox()
         remove = self._standing.changed.add(changed.post)
         try:
-            while not self.is_set():
-                if not changed.wait(None if until is None else max(0.0, until - self._now())):
-                    return self.is_set()
+            while not self._standing.is_out:
+                now = self._now()
+                left = None if until is None else max(until - now, self._standing.first_read_left(now))
+                if not changed.wait(left):
+                    return self._standing.is_out
             return True
         finally:
             remove()
@@ -122,6 +133,8 @@ class Rotation:
 
     def _watch_if_needed(self) -> None:
         if self._needs_watch and self._run and self._generation == fork.generation() and self._watch_started.try_set():
+            self.standing.drains_due = self._client._backend.now() + FIRST_READ_SECONDS
+
             # The lazy name is used here, so that the caller imports it, and not the background task.
             new_mirror = partial(OwnService, service=self.standing.service, with_instances=self.partitioner is not None)
             with suppress(RuntimeError):  # the event loop is closed

@@ -15,6 +15,7 @@ import coord
 from coord._core.model import KeyValue
 from coord._core.route import shard_hash
 from coord.errors import CoordError, NotOwner, ShardLost
+from coord.recipes.registry import rotation
 from coord.recipes.registry.instance import parse_instance
 from coord.recipes.registry.listening import GunicornMaster
 from tests.support.waiting import PATIENCE, until
@@ -167,6 +168,40 @@ def test_only_the_use_of_out_of_rotation_starts_a_watch(coord_client):
         assert registration.instance.drained
         assert watches() == 1
     until(lambda: watches() == 0, "the watch ends")
+
+
+@pytest.fixture
+def slow_watch(monkeypatch):
+    """Delays the first read of the drains, so that the caller always asks before it."""
+    follow = rotation.Standing.follow
+
+    async def later(standing, new_mirror, backend):
+        await backend.sleep(until=backend.now() + 0.1)
+        await follow(standing, new_mirror, backend)
+
+    monkeypatch.setattr(rotation.Standing, "follow", later)
+    monkeypatch.setattr(rotation, "FIRST_READ_SECONDS", PATIENCE)
+
+
+@pytest.mark.parametrize("ask", [bool, lambda event: event.wait(0)], ids=["is_set", "wait"])
+def test_the_first_use_of_out_of_rotation_knows_an_earlier_drain(coord_client, slow_watch, ask):
+    with coord_client.register("s", "a:1") as registration:
+        coord_client.drains("s").add("a:1", reason="test")
+        assert ask(registration.out_of_rotation)
+
+
+async def test_the_first_wait_in_asyncio_knows_an_earlier_drain(slow_watch):
+    async with coord.aio.connect("memory://") as client, client.register("s", "a:1") as registration:
+        await client.drains("s").add("a:1", reason="test")
+        assert await registration.out_of_rotation.wait(0)
+
+
+def test_out_of_rotation_answers_if_the_drains_cannot_be_read(coord_client, monkeypatch):
+    monkeypatch.setattr(rotation.Standing, "follow", lambda _, __, backend: backend.sleep(until=backend.now() + 600))
+    monkeypatch.setattr(rotation, "FIRST_READ_SECONDS", 0.05)
+    with coord_client.register("s", "a:1") as registration:
+        assert not registration.out_of_rotation.is_set()
+        assert not registration.out_of_rotation.wait(0)
 
 
 def test_an_instance_that_starts_is_not_out_of_rotation(coord_client):
