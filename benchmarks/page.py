@@ -114,15 +114,13 @@ def client_rows(figures: dict[str, Series]) -> list[list[str]]:
 
 
 def disk_rows(figures: dict[str, Series]) -> list[list[str]]:
-    """Return a row for each figure, with coord, the alternative and their ratio on each of the two disks."""
-    columns = ["coord", "alternative", "ratio"]
-    rows = [["", "compared with", *columns, *map(delayed, columns)]]
+    """Return a row for each figure, with coord and the alternative on the slower disk, and their ratio on each disk."""
+    rows = [["", "compared with", *map(delayed, ["coord", "alternative", "ratio"]), "ratio, no delay"]]
     for label, series in figures.items():
         other = next((name for name in series["rounds"] if not name.startswith("coord")), MISSING)
-        row = [f"{label} ({series['unit']})", other]
-        for ours, theirs in [("coord", other), (delayed("coord"), delayed(other))]:
-            row += [value(series, ours), value(series, theirs), ratio(series, theirs, subject=ours)]
-        rows.append(row)
+        ours, theirs = delayed("coord"), delayed(other)
+        slow = [value(series, ours), value(series, theirs), ratio(series, theirs, subject=ours)]
+        rows.append([f"{label} ({series['unit']})", other, *slow, ratio(series, other)])
     return rows
 
 
