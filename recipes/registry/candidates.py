@@ -74,6 +74,7 @@ class Candidates:
 
         self._snapshot: RangeSnapshot[Instance] | None = None
         self._retained = NONE_RETAINED
+        self._retained_keys: set[bytes] = set()  # for a table, which would form a cycle if it referred to `self`
         self._usable: dict[bytes, Instance] = {}
         self._copies: dict[bytes, Instance] = {}  # of those that have been picked since their last change
         self._ejected = Ejected(ejections)
@@ -117,6 +118,8 @@ class Candidates:
             changes = dict.fromkeys([*self._usable, *self._load]) | _with_retained(snapshot._copy(), retained)
         self._snapshot = snapshot
         self._retained = retained
+        self._retained_keys.clear()
+        self._retained_keys.update(retained)
 
         for key, instance in changes.items():
             self._copies.pop(key, None)
@@ -145,7 +148,8 @@ class Candidates:
         if table is None:
             if len(self._by_tags) >= _MAX_TAG_TABLES:
                 del self._by_tags[next(iter(self._by_tags))]
-            table = self._by_tags[route.names] = self._build(partial(self._tag_labels, route.names))
+            labels_of = partial(_tag_labels, route.names, self._ejected, self._balance.zone)
+            table = self._by_tags[route.names] = self._build(labels_of)
 
         ranked = route.ranked_values(self._balance.rng)
         for standings in _ROUNDS:
@@ -155,15 +159,6 @@ class Candidates:
                     if pool is not None and (key := pool.choose(route.key, exclude)) is not None:
                         return key
         return None
-
-    def _tag_labels(
-        self, names: tuple[str, ...], key: bytes, instance: Instance
-    ) -> Iterable[tuple[tuple[str | None, ...], int]]:
-        if key in self._ejected.keys:
-            standing = _EJECTED
-        else:
-            standing = _PREFERRED if self._balance.zone in (None, instance.zone) else _OTHER_ZONE
-        return [(tuple(map(instance.metadata.get, names)), standing)]
 
     def owner(self, shard_hash: int, exclude: Collection[bytes]) -> bytes | None:
         """Return the key of an instance that has announced a shard. There are two while an announcement is late."""
@@ -185,16 +180,26 @@ class Candidates:
 
     def _shard_tables(self) -> tuple[_Table[int], _Table[tuple[int, int]]]:
         """Return the instances by their total number of shards, and by that number and each shard that they own."""
-
-        def shards_of(key: bytes, instance: Instance) -> list[tuple[int, int]]:
-            if key in self._retained:  # its lease has ended, and with it its shards
-                return []
-            return [(instance._shard_count, number) for number in instance.shards]
-
         if self._by_shard is None:
             by_count = self._build(lambda _, instance: [instance._shard_count] if instance._shard_count else [])
-            self._by_shard = (by_count, self._build(shards_of))
+            self._by_shard = (by_count, self._build(partial(_shard_labels, self._retained_keys)))
         return self._by_shard
+
+
+def _tag_labels(
+    names: tuple[str, ...], ejected: Ejected, zone: str | None, key: bytes, instance: Instance
+) -> Iterable[tuple[tuple[str | None, ...], int]]:
+    if key in ejected.keys:
+        standing = _EJECTED
+    else:
+        standing = _PREFERRED if zone in (None, instance.zone) else _OTHER_ZONE
+    return [(tuple(map(instance.metadata.get, names)), standing)]
+
+
+def _shard_labels(retained: Collection[bytes], key: bytes, instance: Instance) -> Iterable[tuple[int, int]]:
+    if key in retained:  # its lease has ended, and with it its shards
+        return []
+    return [(instance._shard_count, number) for number in instance.shards]
 
 
 def _with_retained(registered: dict[bytes, Instance], retained: Mapping[bytes, Instance]) -> dict[bytes, Instance]:

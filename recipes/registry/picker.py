@@ -26,6 +26,21 @@ from coord.recipes.registry.ejections import Ejections
 from coord.recipes.registry.instance import Instance
 
 
+class _Reports:
+    """Takes the reports of failures. A picked instance that referred to the picker would form a cycle with it."""
+
+    def __init__(self, ejections: Ejections, clock: Callable[[], float]) -> None:
+        self.touched: dict[bytes, None] = {}  # the picker's
+        self._ejections = ejections
+        self._clock = clock
+
+    def failed(self, instance: Instance) -> None:
+        """Record a failed call."""
+        key = instance.key
+        self._ejections.failed(key, self._clock())
+        self.touched[key] = None
+
+
 class Picker:
     """Picks instances for a view, tracking ejections and active requests. Thread-safe.
 
@@ -42,6 +57,7 @@ class Picker:
         self._tags = tags  # the view's own filter, which only error messages need
         self._balance = balance
         self._ejections = Ejections()
+        self._reports = _Reports(self._ejections, clock)
         self._load: dict[bytes, list[None]] = {}  # an item for each call in progress: unlike `+=`, `append` is atomic
         self._candidates = AtomicSlot[Candidates]()
         self._touched: dict[bytes, None] = {}  # that of the newest candidates; older ones have missed something
@@ -99,8 +115,8 @@ class Picker:
 
         candidates = self._candidates.take()
         if candidates is None or candidates.touched is not self._touched:
-            candidates = Candidates(self._balance, self._ejections, self._load, self.failed)
-            self._touched = candidates.touched
+            candidates = Candidates(self._balance, self._ejections, self._load, self._reports.failed)
+            self._touched = self._reports.touched = candidates.touched  # no handler or thread runs between the two
         return candidates
 
     def _no_instances(self, candidates: Candidates, route: Route, *, excludes: bool) -> NoInstances:
@@ -125,6 +141,4 @@ class Picker:
 
     def failed(self, instance: Instance) -> None:
         """Record a failed call."""
-        key = instance.key
-        self._ejections.failed(key, self._clock())
-        self._touched[key] = None
+        self._reports.failed(instance)

@@ -281,7 +281,7 @@ def test_a_forked_child_forgets_the_requests_of_its_parent(monkeypatch):
     assert len({pick().id for _ in range(100)}) == 3
 
 
-def test_the_load_of_instances_that_have_left_is_forgotten():
+def test_instances_that_have_left_are_forgotten():
     world = World(1, "least_loaded", size=30)
     world.run(300)
     assert world.picker._load
@@ -294,3 +294,4 @@ def test_the_load_of_instances_that_have_left_is_forgotten():
         world.picker.pick(world.mirror.snapshot, NONE_RETAINED, make_route(None, None, None), counted=False)
 
     assert not world.picker._load
+    assert not world.picker._candidates.take()._copies

@@ -52,6 +52,16 @@ def test_a_view_that_has_picked_needs_no_collection_to_end(coord_client: coord.C
     instance.failed()
 
 
+def test_a_pick_leaves_no_cycle_that_keeps_the_instances(coord_client: coord.Client, gc_paused: None) -> None:
+    coord_client.put("coord/services/orders/a", '{"address": "a:1", "shards": {"count": 1, "owned": [[0, 0]]}}')
+    with coord_client.discover("orders") as view:
+        view.pick(shard=1)
+        picked = weakref.ref(view.pick())
+
+    del view
+    assert picked() is None
+
+
 def test_an_iterator_keeps_its_view(coord_client: coord.Client) -> None:
     coord_client.register("orders", "127.0.0.1:1").open()
     changes = coord_client.discover("orders").open().changes()
