@@ -31,13 +31,13 @@ class _Reports:
 
     def __init__(self, ejections: Ejections, clock: Callable[[], float]) -> None:
         self.touched: dict[bytes, None] = {}  # the picker's
+        self.clock = clock
         self._ejections = ejections
-        self._clock = clock
 
     def failed(self, instance: Instance) -> None:
         """Record a failed call."""
         key = instance.key
-        self._ejections.failed(key, self._clock())
+        self._ejections.failed(key, self.clock())
         self.touched[key] = None
 
 
@@ -62,6 +62,10 @@ class Picker:
         self._candidates = AtomicSlot[Candidates]()
         self._touched: dict[bytes, None] = {}  # that of the newest candidates; older ones have missed something
         self._generation = fork.generation()  # not `reset_in_child`, whose weak reference can swallow an interrupt
+
+    def use_clock(self, clock: Callable[[], float]) -> None:
+        """Replace the clock."""
+        self._clock = self._reports.clock = clock
 
     def pick(
         self,
