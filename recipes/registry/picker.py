@@ -27,17 +27,17 @@ from coord.recipes.registry.instance import Instance
 
 
 class _Reports:
-    """Takes the reports of failures. A picked instance that referred to the picker would form a cycle with it."""
+    """The part of a picker that a picked instance refers to. With the whole picker, it would form a cycle."""
 
-    def __init__(self, ejections: Ejections, clock: Callable[[], float]) -> None:
-        self.touched: dict[bytes, None] = {}  # the picker's
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
-        self._ejections = ejections
+        self.ejections = Ejections()
+        self.touched: dict[bytes, None] = {}  # that of the newest candidates; older ones have missed something
 
     def failed(self, instance: Instance) -> None:
         """Record a failed call."""
         key = instance.key
-        self._ejections.failed(key, self.clock())
+        self.ejections.failed(key, self.clock())
         self.touched[key] = None
 
 
@@ -53,19 +53,16 @@ class Picker:
         self, service: str, balance: Balance, clock: Callable[[], float], tags: Mapping[str, str] = frozendict()
     ) -> None:
         self._service = service
-        self._clock = clock
         self._tags = tags  # the view's own filter, which only error messages need
         self._balance = balance
-        self._ejections = Ejections()
-        self._reports = _Reports(self._ejections, clock)
+        self._reports = _Reports(clock)
         self._load: dict[bytes, list[None]] = {}  # an item for each call in progress: unlike `+=`, `append` is atomic
         self._candidates = AtomicSlot[Candidates]()
-        self._touched: dict[bytes, None] = {}  # that of the newest candidates; older ones have missed something
         self._generation = fork.generation()  # not `reset_in_child`, whose weak reference can swallow an interrupt
 
     def use_clock(self, clock: Callable[[], float]) -> None:
         """Replace the clock."""
-        self._clock = self._reports.clock = clock
+        self._reports.clock = clock
 
     def pick(
         self,
@@ -87,7 +84,7 @@ class Picker:
         if self._balance.requires_key and route.key is None and route.shard is None:
             raise UsageError('balance="sticky" requires a key: call pick(key)')
 
-        now = self._clock()
+        now = self._reports.clock()
         with snapshot._lock:  # the mirror's: with a lock of our own, a finalizer could take the two in the other order
             candidates = self._take_candidates()
             candidates.refresh(snapshot, retained, now)
@@ -104,7 +101,7 @@ class Picker:
             chosen = candidates.instance(key)
             if counted:
                 self._load.setdefault(key, []).append(None)
-                self._touched[key] = None
+                self._reports.touched[key] = None
             self._candidates.fill(candidates)
             return chosen
 
@@ -113,14 +110,14 @@ class Picker:
         if self._generation != fork.generation():
             # Forget the parent's requests. With its random state and its turns, all children would pick alike.
             self._load = {}
-            self._touched = {}
+            self._reports.touched = {}
             self._balance.rng.seed()
             self._generation = fork.generation()
 
         candidates = self._candidates.take()
-        if candidates is None or candidates.touched is not self._touched:
-            candidates = Candidates(self._balance, self._ejections, self._load, self._reports.failed)
-            self._touched = self._reports.touched = candidates.touched  # no handler or thread runs between the two
+        if candidates is None or candidates.touched is not self._reports.touched:
+            candidates = Candidates(self._balance, self._reports.ejections, self._load, self._reports.failed)
+            self._reports.touched = candidates.touched
         return candidates
 
     def _no_instances(self, candidates: Candidates, route: Route, *, excludes: bool) -> NoInstances:
@@ -136,12 +133,12 @@ class Picker:
     def done(self, instance: Instance) -> None:
         """Mark a counted request as finished. This takes no lock, because garbage collection calls it."""
         key = instance.key
-        self._touched[key] = None  # in case an interrupt ends this call
+        self._reports.touched[key] = None  # in case an interrupt ends this call
         try:
             self._load[key].pop()
         except LookupError:  # a signal handler has pruned the entry while the request was being counted
             pass
-        self._touched[key] = None  # in case a pick has run meanwhile
+        self._reports.touched[key] = None  # in case a pick has run meanwhile
 
     def failed(self, instance: Instance) -> None:
         """Record a failed call."""
