@@ -11,9 +11,9 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
+from hashlib import blake2b  # not lazy: a fork during the first pick of another thread would hang the child
 from itertools import takewhile
 from typing import Final
-lazy from hashlib import blake2b
 
 from coord.recipes.registry.balance import Balance, Load, Strategy
 

@@ -87,6 +87,23 @@ def test_a_holder_imports_nothing_during_an_outage_or_its_exit():
             assert not holder.printed_at("imports "), holder.text
 
 
+def test_an_open_view_imports_nothing_to_pick():
+    """A child that is forked during another thread's import waits for that module forever."""
+    program = """
+with coord.register("orders", "127.0.0.1:1", metadata={"version": "1"}), coord.discover("orders") as view:
+    watch_imports()
+    view.pick("ann")
+    view.pick("ann", tags={"version": {"1": 9, "2": 1}})
+    view.pick().failed()
+"""
+    with (
+        running("bundled") as server,
+        Subprocess(sys.executable, "-c", PRELUDE + program, server.endpoint) as caller,
+    ):
+        assert caller.wait_for_exit() == 0, caller.text
+        assert not caller.printed_at("imports "), caller.text
+
+
 def test_the_recipes_and_the_server_work_if_all_imports_are_lazy():
     program = """
 import atexit, coord
