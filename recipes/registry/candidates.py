@@ -53,7 +53,7 @@ class _Table[Label: Hashable]:
             self.pools[label].add(key, weight)
 
     def recount(self, key: bytes) -> None:
-        """Notice that the load of an instance may have changed."""
+        """Notice that the load of an instance has changed."""
         for label, _ in self._places.get(key, ()):
             self.pools[label].recount(key)
 
@@ -70,7 +70,8 @@ class Candidates:
         self._balance = balance
         self._load = load
         self._report = report
-        self._new_pool = partial(Pool, balance, load, OrderedDict())
+        self._counts: dict[bytes, int] = {}  # the load that the pools know of, unless it is 0
+        self._new_pool = partial(Pool, balance, self._counts, OrderedDict())
 
         self._snapshot: RangeSnapshot[Instance] | None = None
         self._retained = NONE_RETAINED
@@ -97,10 +98,12 @@ class Candidates:
             usable = key in self._usable
             if self._ejected.update(key, now, usable=usable):
                 moved.add(key)
-            for table in self._by_tags.values():
-                table.recount(key)
-            if not usable and not self._load.get(key):
+
+            count = len(self._load.get(key, ()))
+            if not usable and not count:
                 self._load.pop(key, None)
+            if count != self._counts.get(key, 0):  # a request that has ended before the next pick changes nothing
+                self._recount(key, count)
         if not moved:
             return
 
@@ -108,6 +111,15 @@ class Candidates:
         for key in moved:
             for each in (*self._by_tags.values(), *(self._by_shard or ())):
                 each.update(key, self._usable.get(key))
+
+    def _recount(self, key: bytes, count: int) -> None:
+        """Tell the pools about an instance's load."""
+        if count:
+            self._counts[key] = count
+        else:
+            del self._counts[key]
+        for table in self._by_tags.values():
+            table.recount(key)
 
     def _apply(self, snapshot: RangeSnapshot[Instance], retained: Mapping[bytes, Instance]) -> Iterable[bytes]:
         """Update the usable instances, and return those that may have changed."""

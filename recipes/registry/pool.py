@@ -64,7 +64,7 @@ class Pool:
             self._strategy.remove(key)
 
     def recount(self, key: bytes) -> None:
-        """Notice that the load of an instance may have changed."""
+        """Notice that the load of an instance has changed."""
         if self._strategy is not None:
             self._strategy.recount(key)
 
