@@ -13,8 +13,8 @@ work inside `blocked`, and a fork waits until it is done.
 
 A C program such as uWSGI may fork without running Python's hooks. If another thread is running Python code at that
 moment, the child hangs forever. Even an idle thread is a risk: Python's list of waiting threads still points into its
-stack, which glibc gives to the child's next thread (one child in fifty then hangs or crashes). Such a child closes our
-descriptors when it first uses coord, so it must not have reused their numbers by then.
+stack, which glibc gives to the child's next thread (one child in fifty then hangs or crashes). Without the hooks, a
+child closes our descriptors only when it first uses coord, so it must not have reused their numbers by then.
 """
 
 from __future__ import annotations

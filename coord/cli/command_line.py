@@ -34,7 +34,7 @@ _SURVEYS: Final = frozenset(
 )
 """The subcommands that can cover a whole namespace. Given two, they would seem to have covered both.
 
-The others act on what the user names, so a second ``--namespace`` can only be an override, which scripts rely on.
+The other subcommands act on one named object. For them, the last ``--namespace`` wins, because scripts rely on that.
 """
 
 

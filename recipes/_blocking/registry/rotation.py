@@ -38,8 +38,8 @@ class RotationEvent(Checked, ProcessLocal):
     def is_set(self) -> bool:
         """Return whether the instance is out of rotation.
 
-        In blocking code, the first call waits up to a second for the drains. In asyncio, it can miss one; use
-        ``wait(0)`` there.
+        In blocking code, the first call waits up to a second until the service's drains have been read. In asyncio, it
+        cannot wait, and may return False for a drained instance; use ``wait(0)`` there.
         """
         if self._standing.first_read_left(self._now()):
             allow_first_read(self.wait)
@@ -48,7 +48,7 @@ class RotationEvent(Checked, ProcessLocal):
     def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the instance is out of rotation. Return False if `timeout` seconds pass first.
 
-        Even a shorter timeout gives the first read of the drains a second.
+        The first call may wait up to a second to read the service's drains, even if `timeout` is shorter.
         """
         limit = timeout_seconds(at_least_zero(timeout), None)
         until = None if limit is None else self._now() + limit
