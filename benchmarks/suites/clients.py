@@ -24,9 +24,12 @@ REQUIREMENTS = {
     "python-etcd3": ["etcd3==0.12.0", "protobuf<3.21"],  # newer versions reject its generated code
     "etcd3gw": ["etcd3gw==2.8.0"],
     "aetcd": ["aetcd==1.0.0"],
-    "etcd-client-py": ["etcd-client-py==0.5.1"],
+    "etcd-client-py": ["etcd-client-py==0.6.1"],
 }
 """What to install for each of the other clients. The first requirement is the client itself."""
+
+OLDER_PYTHONS = {"etcd-client-py": "3.14"}
+"""The version of Python for each client that has no build for ours."""
 
 ROUND_SECONDS = 0.1
 STALL_SECONDS = 5.0
@@ -42,7 +45,7 @@ def measure(run: Run) -> None:
                 pythons[name] = sys.executable
                 continue
             with run.attempt(f"installing {name}"):
-                pythons[name] = stack.enter_context(environment(REQUIREMENTS[name]))
+                pythons[name] = stack.enter_context(environment(name))
                 run.versions[name] = REQUIREMENTS[name][0].partition("==")[2]
 
         endpoint = stack.enter_context(programs.coord_or_etcd("etcd37"))
@@ -52,11 +55,12 @@ def measure(run: Run) -> None:
 
 
 @contextmanager
-def environment(requirements: list[str]) -> Iterator[str]:
-    """Yield the interpreter of a temporary virtual environment with these packages."""
+def environment(client: str) -> Iterator[str]:
+    """Yield the interpreter of a temporary virtual environment with this client."""
     uv = [sys.executable, "-m", "uv", "--quiet"]
+    requirements = REQUIREMENTS[client]
     with programs.directory() as path:
-        subprocess.run([*uv, "venv", "--python", sys.executable, path], check=True)
+        subprocess.run([*uv, "venv", "--python", OLDER_PYTHONS.get(client, sys.executable), path], check=True)
         subprocess.run([*uv, "pip", "install", "--compile-bytecode", "--python", path, *requirements], check=True)
         yield str(Path(path, "bin", "python"))
 
