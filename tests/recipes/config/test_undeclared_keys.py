@@ -1,10 +1,23 @@
 """A key that pydantic ignores, such as a removed field, leaves the other values of its section as they are."""
 
 import json
-from typing import Annotated, Literal
+from dataclasses import InitVar, dataclass
+from typing import Annotated, Literal, TypedDict
 
 import pytest
-from pydantic import AliasPath, BaseModel, BeforeValidator, ConfigDict, Field, create_model, model_validator
+from pydantic import (
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Discriminator,
+    Field,
+    Tag,
+    TypeAdapter,
+    create_model,
+    model_validator,
+    with_config,
+)
 
 from coord.errors import UsageError
 
@@ -100,6 +113,72 @@ def test_a_key_that_pydantic_reads_outranks_the_default(read, declare, kind, dec
     default = kind.model_construct(host="default")
 
     assert read(declare(declared), default, {"address": {"host": "given"}}).host == "given"
+
+
+class Reaching(Db):
+    timeout: int = Field(0, validation_alias=AliasPath("pool", "timeout"))
+
+
+@dataclass
+class Converting:
+    seconds: int = 0
+    minutes: InitVar[int] = 0
+
+    def __post_init__(self, minutes):
+        self.seconds += 60 * minutes
+
+
+@with_config(extra="allow")
+class Options(TypedDict, total=False):
+    host: str
+
+
+@with_config(extra="allow")
+@dataclass
+class OpenOptions:
+    host: str = "localhost"
+
+
+@pytest.mark.parametrize("declare", [aliased, TYPES["union"]], ids=["alias", "union"])
+@pytest.mark.parametrize(
+    ("kind", "given", "look_up"),
+    [
+        (Reaching, {"pool": {"timeout": 60}}, lambda db: db.timeout),
+        (Converting, {"minutes": 1}, lambda db: db.seconds),
+        (Options, {"host": "given", "timeout": 60}, lambda db: db.get("timeout")),
+        (OpenOptions, {"host": "given", "timeout": 60}, lambda db: vars(db).get("timeout")),
+    ],
+    ids=["alias path into a section", "InitVar", "open TypedDict", "open dataclass"],
+)
+def test_a_key_that_pydantic_reads_is_not_dropped(read, declare, kind, given, look_up):
+    assert look_up(read(declare(kind), kind(), given)) == 60
+
+
+class Strict(Db):
+    model_config = ConfigDict(extra="forbid")
+
+
+class Plugin(BaseModel):
+    model_config = ConfigDict(extra="allow")
+    host: str = "plugin"
+
+
+def by_driver(value):
+    return "plugin" if "driver" in dict(value) else "db"
+
+
+@pytest.mark.parametrize(
+    ("declared", "kind"),
+    [
+        (Strict | Plugin, Strict),
+        (Annotated[Annotated[Db, Tag("db")] | Annotated[Plugin, Tag("plugin")], Discriminator(by_driver)], Db),
+    ],
+    ids=["forbidden key", "discriminator"],
+)
+def test_a_key_that_selects_another_member_passes_no_values_to_it(read, declared, kind):
+    given = {"port": 9, "driver": "other"}
+
+    assert read(declared, kind(host="default"), given) == TypeAdapter(declared).validate_python(given)
 
 
 def test_update_refuses_the_key_behind_an_alias(coord_client):
