@@ -9,7 +9,8 @@ for its own files. The hook therefore closes ours and opens none.
 The C library's resolver has internal locks. If another thread holds one during the fork, the child deadlocks on its
 first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). The same applies to the lock of a
 module that is being imported, and to pydantic-core's one-time initializations. Background threads therefore do such
-work inside `blocked`, and a fork waits until it is done.
+work inside `blocked`, and a fork waits until it is done. An application's thread imports parts of coord and of pydantic
+on first use, in too many places to mark, so a fork also waits for every import that is making progress.
 
 A C program such as uWSGI may fork without running Python's hooks. If another thread is running Python code at that
 moment, the child hangs forever. Even an idle thread is a risk: Python's list of waiting threads still points into its
@@ -22,6 +23,7 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import sys
 import threading
 import time
 import weakref
@@ -43,6 +45,9 @@ reset_lock = threading.RLock()
 
 BLOCK_SECONDS: Final = 0.3
 """How long a fork waits for other threads, so that an unresponsive resolver cannot block it."""
+
+IMPORT_SECONDS: Final = 5.0
+"""How long a fork waits for imports that go on from one module to the next."""
 
 
 class Inherited(Protocol):
@@ -114,13 +119,34 @@ def blocked() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    """Keep other threads out of `blocked`, and wait for those that are inside."""
+    """Wait for imports. Then keep other threads out of `blocked`, and wait for those that are inside."""
     global _forking_thread
+    _wait_for_imports()  # first, because the keeper must be able to connect meanwhile
     _forking_thread = threading.get_ident()
 
     deadline = time.monotonic() + BLOCK_SECONDS
     while _blocking_threads - {_forking_thread} and time.monotonic() < deadline:
         time.sleep(0.0002)
+
+
+def _wait_for_imports() -> None:
+    """Wait until no other thread imports. Give up on one that stays in a module, which may be a whole program."""
+    started = progressed = time.monotonic()
+    previous: set[str] = set()
+    while importing := _imports_of_other_threads():
+        now = time.monotonic()
+        if importing != previous:
+            previous, progressed = importing, now
+        if now > min(progressed + BLOCK_SECONDS, started + IMPORT_SECONDS):
+            return
+        time.sleep(0.001)
+
+
+def _imports_of_other_threads() -> set[str]:
+    """Return the modules whose locks a child would inherit without their owners. Python has no public way to ask."""
+    locks = getattr(sys.modules["_frozen_importlib"], "_module_locks", {}).copy()
+    harmless = (None, threading.get_ident())
+    return {name for name, reference in locks.items() if getattr(reference(), "owner", None) not in harmless}
 
 
 def _after_fork_in_parent() -> None:

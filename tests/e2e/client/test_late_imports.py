@@ -104,6 +104,66 @@ with coord.register("orders", "127.0.0.1:1", metadata={"version": "1"}), coord.d
         assert not caller.printed_at("imports "), caller.text
 
 
+FORK_DURING_AN_IMPORT = """
+import os, signal, threading
+
+client = coord.connect(sys.argv[1])
+client.put("key", "")
+importing = threading.Event()
+
+def pause_in_first_module(event, details):
+    if event == "exec" and threading.current_thread().name == "first" and not importing.is_set():
+        importing.set()
+        pause()
+
+create = eval("lambda: " + sys.argv[2])
+
+def use():
+    with create():
+        pass
+
+sys.addaudithook(pause_in_first_module)
+first = threading.Thread(target=use, name="first")
+first.start()
+assert importing.wait(30)
+"""
+
+
+@pytest.mark.parametrize("use", ["client.watch('key')", "client.lock('report')", "client.config('/settings/')"])
+def test_a_fork_waits_for_the_first_use_in_another_thread(use):
+    program = """
+if os.fork() == 0:
+    signal.alarm(20)
+    use()
+    os._exit(0)
+print("child ended with", os.wait()[1])
+"""
+    # The limits are raised, because a busy machine may take longer than they allow.
+    setup = """
+from coord._core import fork
+fork.BLOCK_SECONDS = fork.IMPORT_SECONDS = 30
+pause = lambda: time.sleep(0.1)
+"""
+    code = PRELUDE + setup + FORK_DURING_AN_IMPORT + program
+    with running("bundled") as server, Subprocess(sys.executable, "-c", code, server.endpoint, use) as parent:
+        assert parent.wait_for_exit() == 0, parent.text
+        assert parent.printed_at("child ended with 0"), parent.text
+
+
+def test_a_fork_gives_up_on_an_import_that_does_not_end():
+    program = """
+if os.fork() == 0:
+    os._exit(0)
+os.wait()
+forked.set()
+"""
+    setup = "import threading; forked = threading.Event(); pause = forked.wait"
+    code = PRELUDE + setup + FORK_DURING_AN_IMPORT + program
+    use = "client.lock('report')"
+    with running("bundled") as server, Subprocess(sys.executable, "-c", code, server.endpoint, use) as parent:
+        assert parent.wait_for_exit() == 0, parent.text
+
+
 def test_the_recipes_and_the_server_work_if_all_imports_are_lazy():
     program = """
 import atexit, coord
