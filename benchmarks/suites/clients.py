@@ -29,7 +29,7 @@ REQUIREMENTS = {
 """What to install for each of the other clients. The first requirement is the client itself."""
 
 OLDER_PYTHONS = {"etcd-client-py": "3.14"}
-"""The version of Python for each client that has no build for ours."""
+"""The Python version to use for each client that does not yet support the version that coord requires."""
 
 ROUND_SECONDS = 0.1
 STALL_SECONDS = 5.0

@@ -47,7 +47,7 @@ BLOCK_SECONDS: Final = 0.3
 """How long a fork waits for other threads, so that an unresponsive resolver cannot block it."""
 
 IMPORT_SECONDS: Final = 5.0
-"""How long a fork waits for imports that go on from one module to the next."""
+"""The longest time that a fork waits for other threads to finish their imports."""
 
 
 class Inherited(Protocol):
@@ -130,7 +130,10 @@ def _before_fork() -> None:
 
 
 def _wait_for_imports() -> None:
-    """Wait until no other thread imports. Give up on one that stays in a module, which may be a whole program."""
+    """Wait until no other thread is importing a module.
+
+    Give up if the imports make no progress, because some programs run entirely inside an import.
+    """
     started = progressed = time.monotonic()
     previous: set[str] = set()
     while importing := _imports_of_other_threads():
@@ -143,7 +146,7 @@ def _wait_for_imports() -> None:
 
 
 def _imports_of_other_threads() -> set[str]:
-    """Return the modules whose locks a child would inherit without their owners. Python has no public way to ask."""
+    """Return the names of the modules that other threads are importing. Python has no public API for this."""
     locks = getattr(sys.modules["_frozen_importlib"], "_module_locks", {}).copy()
     harmless = (None, threading.get_ident())
     return {name for name, reference in locks.items() if getattr(reference(), "owner", None) not in harmless}
