@@ -467,7 +467,10 @@ def test_a_server_on_other_ports_is_a_failure_until_its_port_opens(port, monkeyp
         assert not serving._refused
 
 
-@pytest.mark.linux
+NOTICES_A_CLOSED_PORT = pytest.mark.skipif(sys.platform != "linux", reason="coord notices a closed port only on Linux")
+
+
+@NOTICES_A_CLOSED_PORT
 def test_a_server_is_deregistered_while_its_port_is_closed(coord_client):
     """The test's own coord server listens on a Unix socket all the time."""
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -483,7 +486,7 @@ def test_a_server_is_deregistered_while_its_port_is_closed(coord_client):
                 assert instance.weight == 2
 
 
-@pytest.mark.linux
+@NOTICES_A_CLOSED_PORT
 async def test_a_worker_that_stops_just_after_closing_its_port_leaves_the_registration_behind(monkeypatch):
     """With --max-requests, a uvicorn worker under gunicorn closes its socket, and ends the lifespan a moment later."""
     handing_over = asyncio.Event()
