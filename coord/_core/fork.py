@@ -10,7 +10,8 @@ The C library's resolver has internal locks. If another thread holds one during 
 first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). The same applies to the lock of a
 module that is being imported, and to pydantic-core's one-time initializations. Background threads therefore do such
 work inside `blocked`, and a fork waits until it is done. An application's thread imports parts of coord and of pydantic
-on first use, in too many places to mark, so a fork also waits for every import that is making progress.
+on first use, in too many places to mark, so a fork also waits for every import that is making progress. Python
+discards an exception in a fork hook, so one that a signal handler raises during these waits is printed and lost.
 
 A C program such as uWSGI may fork without running Python's hooks. If another thread is running Python code at that
 moment, the child hangs forever. Even an idle thread is a risk: Python's list of waiting threads still points into its
@@ -61,6 +62,7 @@ _objects: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 _callbacks: Final[list[Callable[[], object]]] = []
 _blocking_threads: Final[set[int]] = set()
+_stalled_imports: Final[set[str]] = set()  # a child keeps them, because it inherits their locks
 _resetting_late = False
 _forking_thread = 0  # 0 unless a fork is in progress
 
@@ -132,15 +134,17 @@ def _before_fork() -> None:
 def _wait_for_imports() -> None:
     """Wait until no other thread is importing a module.
 
-    Give up if the imports make no progress, because some programs run entirely inside an import.
+    Give up if the imports make no progress, because some programs run entirely inside an import. Later forks do not
+    wait for those modules again.
     """
     started = progressed = time.monotonic()
     previous: set[str] = set()
-    while importing := _imports_of_other_threads():
+    while importing := _imports_of_other_threads() - _stalled_imports:
         now = time.monotonic()
         if importing != previous:
             previous, progressed = importing, now
         if now > min(progressed + BLOCK_SECONDS, started + IMPORT_SECONDS):
+            _stalled_imports.update(importing)
             return
         time.sleep(0.001)
 

@@ -150,11 +150,22 @@ pause = lambda: time.sleep(0.1)
         assert parent.printed_at("child ended with 0"), parent.text
 
 
-def test_a_fork_gives_up_on_an_import_that_does_not_end():
+def test_a_fork_gives_up_on_an_import_that_does_not_end_and_later_forks_do_not_wait_for_it():
     program = """
+from coord._core import fork
+
+def fork_again():
+    fork.BLOCK_SECONDS = fork.IMPORT_SECONDS = 600
+    signal.alarm(20)
+    if os.fork() == 0:
+        os._exit(0)
+    os.wait()
+
 if os.fork() == 0:
+    fork_again()
     os._exit(0)
-os.wait()
+print("child ended with", os.wait()[1])
+fork_again()
 forked.set()
 """
     setup = "import threading; forked = threading.Event(); pause = forked.wait"
@@ -162,6 +173,7 @@ forked.set()
     use = "client.lock('report')"
     with running("bundled") as server, Subprocess(sys.executable, "-c", code, server.endpoint, use) as parent:
         assert parent.wait_for_exit() == 0, parent.text
+        assert parent.printed_at("child ended with 0"), parent.text
 
 
 def test_the_recipes_and_the_server_work_if_all_imports_are_lazy():
